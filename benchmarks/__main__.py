@@ -27,6 +27,7 @@ NAMES: Final = (
     "processes",
     "tree",
     "repair",
+    "file_growth",
     "tables",
     "store",
     "refill",

@@ -65,6 +65,12 @@ def test_repair_streams_only_differing_rows() -> None:
     assert result["write_latency"]["disk"]["repair"]["writes"] > 0
 
 
+def test_file_growth_is_measured_for_every_role() -> None:
+    cases = run_benchmark("file_growth", "--rows", "500", "--bytes-per-second", "1000000")["cases"]
+    assert [case["state"] for case in cases] == ["COMPLETED"] * 3
+    assert all(case["file_mb"] > 0 for case in cases)
+
+
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
     result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")

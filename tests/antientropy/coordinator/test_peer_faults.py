@@ -33,8 +33,10 @@ from antientropy.core.diff.locator import Locator
 from antientropy.core.diff.messages import LocateRequest, RowsRequest
 from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.rows import Row
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.replica.indexed import ReplicaSnapshot
+from antientropy.replica.row_io import read_rows
 from antientropy.rpc import codec
 from antientropy.rpc.client import PeerClient, RetryPolicy
 from antientropy.rpc.codec import OpenSession
@@ -84,7 +86,9 @@ async def run_session(client: PeerClient, local: Node) -> None:
             locator.feed(await client.locate(request))
         difference = locator.difference
         if len(tokens_to_push(difference)):
-            result = await client.push(lambda: snapshot.rows_at(tokens_to_push(difference).tolist()))
+            result = await client.push(
+                lambda: read_rows(local.store, tokens_to_push(difference).tolist(), SkippedRows())
+            )
             assert result.rows_sent == len(tokens_to_push(difference))
         if len(tokens_to_fetch(difference)):
             rows = [row async for batch in client.fetch(tokens_to_fetch(difference)) for row in batch]

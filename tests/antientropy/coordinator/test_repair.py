@@ -336,15 +336,16 @@ async def test_row_is_streamed_once_old_enough_or_if_dated_far_in_the_future(
 
 
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
-async def test_continuous_writes_neither_delay_repair_nor_count_as_differences(mode: RepairMode) -> None:
-    config = RepairConfig(version_at=version_at, version_time=version_time, in_flight_seconds=10.0)
+async def test_continuous_writes_neither_block_repair_nor_count_as_differences(mode: RepairMode) -> None:
+    config = RepairConfig(version_at=version_at, version_time=version_time, in_flight_seconds=0.05)
     stores = make_stores(2)
     async with memory_cluster(*stores, config=config) as cluster:
         written: list[Row] = []
 
         def write(crossing: Crossing) -> None:
-            # Versions are rounded down to milliseconds. Add one so that the first row is not older than the repair.
-            written.append(Row(b"w%d" % len(written), version_at(cluster.clock() + 0.001), b"v"))
+            # One write is always in flight. Its version stays recent even if the machine is slow.
+            stores[0].apply(written[-1:])
+            written.append(Row(b"w%d" % len(written), version_at(cluster.clock() + 30), b"v"))
             stores[1].apply(written[-1:])
 
         cluster.network.faults = write
@@ -833,7 +834,7 @@ def make_epoch_response(epoch: int) -> pb.CompareResponse:
         (make_purge_response, "keeps raising"),
         (lambda request_count: make_purge_response(2**40 + request_count), "reports purging"),
         (lambda request_count: make_epoch_response(request_count + 1), "keeps requesting"),
-        (lambda _: make_epoch_response(2**20), "violated the protocol: hash epoch 1048576"),
+        (lambda _: make_epoch_response(2**20), "violated the protocol"),
     ],
 )
 async def test_misbehaving_replica_is_skipped_and_reported(

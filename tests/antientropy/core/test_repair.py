@@ -186,14 +186,21 @@ def test_recent_rows_are_streamed_after_a_wait() -> None:
     assert stream.plan.tokens.tolist() == [2]
 
 
-def test_rows_written_after_the_session_started_are_not_streamed() -> None:
+def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
     session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
-    step = run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0)
+    assert run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0) == Wait(0.5)
+    step = run_unequal_pass(session, make_diff_result({1: 101}, {1: 101, 2: 101}), now=100.5)
     assert isinstance(step, Finish)
     assert step.complete
     assert session.pairs_equal == 1, "an in-flight write must not count as a difference"
     assert step.is_settled(100)
     assert not step.is_settled(102)
+
+
+def test_row_from_a_clock_that_is_ahead_is_deferred_only_once() -> None:
+    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    assert run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.0) == Wait(0.5)
+    assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.5), Stream)
 
 
 def test_remaining_old_differences_make_the_session_incomplete() -> None:

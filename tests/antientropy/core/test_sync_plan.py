@@ -44,7 +44,7 @@ def apply_plan(plan: RepairPlan, replicas: list[Replica]) -> list[Replica]:
         assert transfer.source != transfer.target
         assert (np.diff(transfer.tokens.astype(np.int64)) > 0).all()
         for token in transfer.tokens.tolist():
-            row = replicas[transfer.source][token]
+            row = (after if transfer.is_relay else replicas)[transfer.source][token]
             assert row == max(replica[token] for replica in replicas if token in replica)
             assert after[transfer.target].get(token) != row, "the target already has this row"
             after[transfer.target][token] = row
@@ -122,16 +122,14 @@ def test_pull_brings_rows_to_the_coordinator_only(replicas: list[Replica]) -> No
     st.lists(replica_strategy, min_size=3, max_size=4),
     st.sets(st.tuples(st.integers(1, 3), st.integers(1, 3)).filter(lambda link: link[0] != link[1])),
 )
-def test_broken_links_are_avoided_and_a_second_pass_converges(
+def test_broken_links_are_avoided_by_relaying_in_the_same_pass(
     replicas: list[Replica], broken: set[tuple[int, int]]
 ) -> None:
-    state = replicas
-    for _ in range(2):
-        plan = plan_repair(
-            [difference(to_digests(state[0]), to_digests(replica)) for replica in state[1:]], broken_links=broken
-        )
-        assert not {(transfer.source, transfer.target) for transfer in plan.transfers} & broken
-        state = apply_plan(plan, state)
+    plan = plan_repair(
+        [difference(to_digests(replicas[0]), to_digests(replica)) for replica in replicas[1:]], broken_links=broken
+    )
+    assert not {(transfer.source, transfer.target) for transfer in plan.transfers} & broken
+    state = apply_plan(plan, replicas)
     assert all(replica == state[0] for replica in state)
 
 

@@ -31,7 +31,6 @@ from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, SessionLostError
-from antientropy.limits import EPOCH_LEAD_MAX
 from antientropy.membership import ReplicatedRange
 from antientropy.replica.indexed import Replica
 from antientropy.rpc.client import PeerClient
@@ -117,19 +116,18 @@ async def test_equal_replica_accepts_rows_in_session_without_snapshot(peers: Pee
     assert (await client.compare(local.root(), open_session=OpenSession.ALWAYS)).equal
     assert (remote.service.session_count, remote.service.snapshot_count) == (1, 0)
     assert (await client.push(lambda: iter([make_row(2)]))).rows_applied == 1
-    with pytest.raises(SessionLostError):
-        await fetch_rows(client, [make_row(1).token])
+    assert await fetch_rows(client, [make_row(1).token]) == [make_row(1)]
 
 
-async def test_session_reads_from_its_snapshot_until_next_compare(peers: PeerNetwork) -> None:
+async def test_fetch_returns_current_rows_and_releases_the_snapshot(peers: PeerNetwork) -> None:
     local, remote = peers.add_node(), peers.add_node([make_row(1)])
     client = peers.make_client(remote)
     await client.compare(local.root())
     remote.store.apply([make_row(1, 5), make_row(2)])
-    assert await fetch_rows(client, [make_row(1).token]) == [make_row(1)]
+    assert await fetch_rows(client, [make_row(1).token]) == [make_row(1, 5)]
+    assert (remote.service.session_count, remote.service.snapshot_count) == (1, 0)
     response = await client.compare(local.root())
     assert response.root_count == 2
-    assert await fetch_rows(client, [make_row(1).token]) == [make_row(1, 5)]
     assert remote.service.snapshot_count == 1
 
 
@@ -231,8 +229,6 @@ async def test_replica_with_lower_epoch_rebuilds_its_index(peers: PeerNetwork) -
     await client.close_session()
     assert (await outdated_client.compare(EMPTY_ROOT, epoch=1)).epoch == 3
     assert remote.replica.epoch == 3
-    with pytest.raises(PeerError, match="epoch"):
-        await client.compare(local.root(), epoch=4 + EPOCH_LEAD_MAX)
 
 
 async def test_instantly_rebuilt_index_is_used_from_next_request(

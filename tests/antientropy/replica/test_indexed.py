@@ -29,8 +29,10 @@ from antientropy import (
 )
 from antientropy.core.index import Index
 from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TOKEN_MAX, node_range
 from antientropy.core.tombstones import find_expired
+from antientropy.replica.row_io import read_rows
 from antientropy.stores.memory import MemoryReader
 
 FULL = TokenRange.full()
@@ -100,7 +102,7 @@ def assert_index_matches_rows(
         assert actual.tokens.tolist() == rows.tokens.tolist()
         assert actual.digests.tolist() == rows.digests.tolist()
         assert snapshot.root == replica.root(token_range, purge_watermarks) == expected.tree.root
-        streamed_rows = list(snapshot.rows_at(np.unique(rows.tokens).tolist()))
+        streamed_rows = list(read_rows(replica.store, np.unique(rows.tokens).tolist(), SkippedRows(), purge_watermarks))
         assert sorted(row.digest for row in streamed_rows) == sorted(
             high.to_bytes(8, "big") + low.to_bytes(8, "big") for high, low in rows.digests.tolist()
         )
@@ -184,7 +186,6 @@ def test_snapshot_excludes_rows_outside_its_range(store: Store) -> None:
         snapshot = replica.snapshot(part)
         assert snapshot.token_range == part
         assert len(read_digests(snapshot, FULL)) == 50
-        assert list(snapshot.rows_at([row.token for row in rows])) == rows[50:100]
         snapshot.close()
 
 

@@ -12,7 +12,13 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerMessageError
-from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_SENT_MAX, TOKENS_PER_REQUEST_MAX, VALUE_BYTES_MAX
+from antientropy.limits import (
+    CHUNK_BYTES_MAX,
+    CHUNK_ROWS_SENT_MAX,
+    TOKENS_PER_REQUEST_MAX,
+    VALUE_BYTES_CEILING,
+    VALUE_BYTES_MAX,
+)
 from antientropy.rpc import codec
 from antientropy.v1 import repair_pb2 as pb
 
@@ -244,7 +250,7 @@ def test_invalid_row_is_rejected(row: Row) -> None:
 
 def test_oversized_value_is_rejected() -> None:
     with pytest.raises(PeerMessageError, match="too large"):
-        codec.decode_rows(forge_chunk([Row(b"k", 1, bytes(VALUE_BYTES_MAX + 1))]), FULL)
+        codec.decode_rows(forge_chunk([Row(b"k", 1, bytes(VALUE_BYTES_CEILING + 1))]), FULL)
 
 
 def test_invalid_counts_and_lengths_are_rejected() -> None:
@@ -262,4 +268,4 @@ def test_invalid_counts_and_lengths_are_rejected() -> None:
         with pytest.raises(PeerMessageError):
             codec.decode_rows(pb.RowColumns(columns=columns), FULL)
     with pytest.raises(PeerMessageError, match="at most"):
-        codec.decode_rows(pb.RowColumns(columns=b"\x04", content=bytes(CHUNK_BYTES_MAX)), FULL)
+        codec.decode_rows(pb.RowColumns(columns=b"\x08", content=bytes(CHUNK_BYTES_MAX)), FULL)
