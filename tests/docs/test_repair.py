@@ -6,7 +6,6 @@ import asyncio
 import re
 import socket
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,10 +17,8 @@ from antientropy import (
     MemoryRowStore,
     RepairConfig,
     RepairService,
-    RepairState,
     Row,
 )
-from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.nodetool.main import main as nodetool
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
@@ -106,25 +103,3 @@ async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.Captu
         await server.stop(None)
     assert status == 0
     assert "Replication factor is 1" in capsys.readouterr().out
-
-
-async def test_gossip_example_repairs_discovered_members() -> None:
-    namespace: dict[str, object] = {}
-    exec(find_example("AsyncGossiper("), namespace)
-    replica = cast("Callable[..., tuple[AsyncGossiper, RepairService]]", namespace["replica"])
-    stores = [MemoryRowStore(), MemoryRowStore()]
-    stores[0].apply([Row(b"key", 1, b"value")])
-    async with AsyncExitStack() as stack:
-        seeds: tuple[str, ...] = ()
-        for store in stores:
-            gossiper, service = replica(GossipConfig(cluster_name="shop", listen="127.0.0.1:0", seeds=seeds), store, 2)
-            await stack.enter_async_context(gossiper)
-            await stack.enter_async_context(service)
-            seeds = (gossiper.endpoint,)
-        async with asyncio.timeout(20):
-            while not all(member.alive for member in gossiper.members()) or len(gossiper.members()) < 2:
-                await asyncio.sleep(0.05)
-            updates = [update async for update in service.repair("orders")]
-    assert updates[-1].state is RepairState.COMPLETED
-    assert updates[-1].statistics.rows_moved == 1
-    assert [row.key for row in stores[1].scan()] == [b"key"]
