@@ -7,6 +7,7 @@ owns, both by ordinary repairs. Every step can be repeated, so a crash at any po
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing
@@ -22,6 +23,7 @@ from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
+    WRITABLE_STATES,
     PartitionState,
     Roster,
     can_release,
@@ -43,6 +45,11 @@ logger = get_logger(__name__)
 #: The delay before a repair that made no progress is repeated. It doubles until the roster or a liveness changes.
 _RETRY_SECONDS: Final = 0.5
 _RETRY_SECONDS_MAX: Final = 60.0
+#: The number of gossip intervals for which the owners must be unchanged before partitions move. Nodes that start
+#: together would otherwise stream partitions that the next of them takes over.
+_SETTLE_INTERVALS: Final = 2
+#: The number of gossip intervals for which a partition waits for others, so that one repair drains many of them.
+_DRAIN_INTERVALS: Final = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +89,18 @@ class Handoff:
         service: The repair service, which streams the rows.
         store: The store from which partitions are dropped.
         executor: The executor for dropping rows.
+        interval_seconds: The gossip interval.
     """
 
     def __init__(
-        self, ring: Ring, exchange: RosterExchange, service: RepairService, store: RowStore, executor: Executor
+        self,
+        ring: Ring,
+        exchange: RosterExchange,
+        service: RepairService,
+        store: RowStore,
+        executor: Executor,
+        *,
+        interval_seconds: float,
     ) -> None:
         self._ring = ring
         self._exchange = exchange
@@ -93,6 +108,9 @@ class Handoff:
         (self._keyspace,) = service.keyspaces
         self._store = store
         self._executor = executor
+        self._interval_seconds = interval_seconds
+        self._owners: Sequence[Sequence[str]] = ()
+        self._placed_at, self._drainable_since = 0.0, math.inf
         self._empty_lock = asyncio.Lock()
         """Held while rows are dropped, and while an empty partition is opened."""
         self._undropped: set[int] = set()
@@ -150,9 +168,26 @@ class Handoff:
             StoreError: The store failed.
         """
         ring = self._ring
-        await ring.set_states(lambda roster: follow_placement(roster, ring.host_id))
+        await ring.set_states(self._find_due_transitions)
         await self._enroll()
         await self.drop_released()
+
+    def _find_due_transitions(self, roster: Roster) -> dict[int, PartitionState]:
+        """Return the transitions that placement requires, except those that are cheaper if they wait for others."""
+        now, host_id = asyncio.get_running_loop().time(), self._ring.host_id
+        transitions = follow_placement(roster, host_id)
+        if roster.owners != self._owners:
+            self._owners, self._placed_at = roster.owners, now
+        drainable = [partition for partition, state in transitions.items() if state == PartitionState.DRAINING]
+        self._drainable_since = min(self._drainable_since, now) if drainable else math.inf
+        writable = roster.members[host_id].find_partitions(*WRITABLE_STATES)
+        outgoing_count = sum(host_id not in roster.owners[partition] for partition in writable)
+        deferred = set()
+        if now - self._placed_at < _SETTLE_INTERVALS * self._interval_seconds:
+            deferred |= {PartitionState.ENROLLING, PartitionState.DRAINING}
+        if len(drainable) < outgoing_count and now - self._drainable_since < _DRAIN_INTERVALS * self._interval_seconds:
+            deferred.add(PartitionState.DRAINING)
+        return {partition: state for partition, state in transitions.items() if state not in deferred}
 
     async def _enroll(self) -> None:
         ring = self._ring
@@ -252,7 +287,11 @@ class Handoff:
                 async for update in updates:
                     self._update = update
                     if update.is_last:
-                        self._repair_failure = "" if update.state is RepairState.COMPLETED else update.message
+                        # If a partition has moved on, or the roster has changed, the next repair starts at once.
+                        is_stuck = (
+                            update.state is not RepairState.COMPLETED and self._get_situation() == self._failed_in
+                        )
+                        self._repair_failure = update.message if is_stuck else ""
         finally:
             self._rows_streamed += 0 if self._update is None else self._update.statistics.rows_moved
             self._update = None

@@ -124,7 +124,14 @@ class ShardedNode(ReplicaNode):
         )
         self._replication_factor = replication_factor
         self._exchange = RosterExchange(self._ring, gossiper, self.repair_service, random, clock)
-        self._handoff = Handoff(self._ring, self._exchange, self.repair_service, store, self._executors[1])
+        self._handoff = Handoff(
+            self._ring,
+            self._exchange,
+            self.repair_service,
+            store,
+            self._executors[1],
+            interval_seconds=gossiper.config.interval_seconds,
+        )
         self.repair_service.peer_service.exchange_roster = self._exchange.handle
         self._write_lock = threading.Lock()
         self._decommission_lock = asyncio.Lock()

@@ -228,7 +228,8 @@ class RepairSchedule:
         delay_seconds = self.settings.initial_delay_seconds * (1 + self.phase / 2)
         earliest_start = max(self.started_at + delay_seconds, planned.retry_at)
         if planned.repaired_at is None:
-            return self._next_open_time(earliest_start, utc_offset)
+            # A range whose replicas have just changed is probably still being handed off.
+            return self._next_open_time(max(earliest_start, planned.seen_at + delay_seconds), utc_offset)
         period_seconds = self.settings.period_seconds
         nominal_due_at = planned.repaired_at + period_seconds * (
             DUE_FRACTION_MIN + (DUE_FRACTION_MAX - DUE_FRACTION_MIN) * self.phase
