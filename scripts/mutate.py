@@ -47,6 +47,8 @@ TARGETS: Final = {
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
     ),
+    "roster": ("antientropy/core/roster.py", "antientropy/core/test_roster.py"),
+    "placement": ("antientropy/core/placement.py", "antientropy/core/test_placement.py"),
     "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
     "maintenance": ("antientropy/maintenance.py", "antientropy/test_maintenance.py antientropy/test_scrub.py"),
     "table_values": ("antientropy/tables/values.py", "antientropy/tables/test_value_forms.py"),

@@ -64,6 +64,11 @@ class HandoffStatus:
         rows_streamed: The number of row copies that the member's handoffs have streamed since it started.
         rows_dropped: The number of rows that the member has dropped since it started.
         blocker: The reason why the handoff cannot finish at present, or an empty string if none is known.
+
+    Example:
+        >>> from antientropy import HandoffStatus
+        >>> HandoffStatus(128, incoming=3, outgoing=0, repair=None, rows_streamed=0, rows_dropped=0, blocker="").is_idle
+        False
     """
 
     owned: int

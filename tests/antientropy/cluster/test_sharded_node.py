@@ -1,0 +1,248 @@
+"""The promises of ShardedNode, each in one scenario. The sharded simulation combines them with faults."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from sharded_nodes import KEYS, ShardedCluster, in_cluster
+
+from antientropy import (
+    ClusterError,
+    ConfigError,
+    MemoryRowStore,
+    ReadRejectedError,
+    Row,
+    ShardedNode,
+    StoreCorruptError,
+    WriteRejectedError,
+)
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError
+
+
+@in_cluster
+async def test_cluster_is_created_when_enough_nodes_have_joined(cluster: ShardedCluster) -> None:
+    await cluster.start(1, 2)
+    with pytest.raises(ClusterError, match="waiting for 3 nodes"):
+        await cluster[1].wait_ready(timeout_seconds=30)
+    with pytest.raises(WriteRejectedError, match="not been created"):
+        await cluster[1].apply([Row(b"key", int(cluster.now() * 1e6), b"value")])
+    with pytest.raises(ReadRejectedError, match="not been created"):
+        await cluster[1].get(b"key")
+    await cluster.start(3)
+    for node in cluster.nodes.values():
+        await node.wait_ready(timeout_seconds=30)
+        assert await node.get(b"key") is None
+
+
+@in_cluster
+async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.start(4, 5, 6)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+    await asyncio.gather(*(cluster[number].decommission(timeout_seconds=200) for number in (1, 2, 3)))
+    for number in (1, 2, 3):
+        assert (await cluster[number].wait_stopped(), cluster.stores[number].row_count) == (None, 0)
+    await cluster.kill(1, 2, 3)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_node_rejects_what_it_must_not_store_or_serve(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    node = cluster[1]
+    foreign_key = next(key for key in KEYS if node.gossiper.endpoint not in node.replicas(key))
+    row = Row(foreign_key, int(cluster.now() * 1e6), b"value")
+    with pytest.raises(WriteRejectedError, match="not held"):
+        await node.apply([row])
+    with pytest.raises(ReadRejectedError, match="not held"):
+        await node.get(foreign_key)
+    assert node.store.apply([row]) == 0, "the store itself must reject it"
+    own_key = next(key for key in KEYS if node.gossiper.endpoint in node.replicas(key))
+    await cluster.write([own_key], deleted=True)
+    for _ in range(2):
+        await cluster.repair_all()
+    assert await node.get(own_key) is None
+    with pytest.raises(WriteRejectedError, match="propagation delay"):
+        await node.apply([Row(own_key, 1, b"late")])
+
+
+@in_cluster
+async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4, forget_seconds=20)
+    owners = cluster[1].roster.owners
+    await cluster.kill(4)
+    await cluster.write(KEYS, deleted=True)
+    await cluster.wait_until(lambda: cluster[1].gossiper.member(cluster.endpoint(4)) is None)
+    await cluster.kill(1, 2, 3)
+    await cluster.start(1, 2, 3)
+    for _ in range(2):
+        await cluster.repair_all()
+    assert cluster[1].roster.owners == owners
+    shared_keys = [key for key in KEYS if cluster.endpoint(4) in cluster[1].replicas(key)]
+    assert sum(cluster.stores[number].tombstone_count for number in (1, 2, 3)) == 2 * len(shared_keys) > 0
+
+    await cluster[1].remove(cluster.host_id(4))
+    await cluster.settle()
+    for _ in range(2):
+        await cluster.repair_all()
+    await cluster.start(4)
+    assert "removed" in (await cluster[4].wait_stopped() or "")
+    with pytest.raises(WriteRejectedError, match="removed"):
+        await cluster[4].apply([Row(shared_keys[0], int(cluster.now() * 1e6), b"value")])
+    await cluster.kill(4)
+    with pytest.raises(ClusterError, match="removed"):
+        await cluster.start(4)
+    assert [cluster.stores[number].row_count for number in (1, 2, 3)] == [0, 0, 0]
+
+
+@in_cluster
+async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.kill(3)
+    await cluster.start(4)
+    with pytest.raises(ClusterError, match=f"down: {cluster.endpoint(3)}"):
+        await cluster[4].wait_ready(timeout_seconds=40)
+    assert cluster.stores[4].row_count > 0, "it copies what the live holders have"
+    for key in KEYS:
+        assert set(cluster[1].read_replicas(key)) == set(map(cluster.endpoint, (1, 2, 3)))
+        assert set(cluster[1].write_replicas(key)) == {*cluster[1].read_replicas(key), *cluster[1].replicas(key)}
+        with pytest.raises(ReadRejectedError):
+            await cluster[4].get(key)
+    await cluster.start(3)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_replacement_takes_over_exactly_the_partitions_of_the_dead_node(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(5)
+    owned = [cluster.host_id(5) in owners for owners in cluster[1].roster.owners]
+    streamed = [cluster[number].status().rows_streamed for number in (1, 2, 3, 4)]
+    await cluster.kill(5)
+    await asyncio.sleep(30)
+    await cluster.start(6, replace=cluster.host_id(5))
+    await cluster.settle()
+    assert [cluster.host_id(6) in owners for owners in cluster[1].roster.owners] == owned
+    assert [cluster[number].status().rows_streamed for number in (1, 2, 3, 4)] == streamed
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.kill(1, 2, 3)
+    del cluster.stores[1]
+    await asyncio.sleep(5)
+    await cluster.start(1)
+    await asyncio.sleep(30)
+    with pytest.raises(ReadRejectedError):
+        await cluster[1].get(KEYS[0])
+    await cluster.start(2, 3)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_replication_factor_changes_with_a_rolling_restart(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    for factor, numbers, copies in ((2, (1, 2), 3), (2, (3,), 2), (3, (1,), 3)):
+        cluster.replication_factor = factor
+        for number in numbers:
+            await cluster.nodes.pop(number).stop()
+            await cluster.start(number)
+        await cluster.settle()
+        cluster.assert_rows_are_on_exactly_their_owners(copies)
+
+
+@in_cluster
+async def test_decommission_keeps_enough_nodes(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    results = await asyncio.gather(cluster[1].decommission(), cluster[2].decommission(), return_exceptions=True)
+    assert any(isinstance(result, ClusterError) and "would remain" in str(result) for result in results)
+    await cluster.kill(*(number for number, result in zip((1, 2), results, strict=True) if result is None))
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_decommission_can_be_cancelled_and_resumes_after_a_crash(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    decommission = asyncio.create_task(cluster[4].decommission())
+    await asyncio.sleep(1)
+    await cluster[4].cancel_decommission()
+    with pytest.raises(ClusterError, match="cancelled"):
+        await decommission
+    await cluster.settle()
+    with pytest.raises(ClusterError, match="timed out"):
+        await cluster[4].decommission(timeout_seconds=1)
+    await cluster.kill(4)
+    await asyncio.sleep(5)
+    await cluster.start(4)
+    assert await cluster[4].wait_stopped() is None
+    await cluster.kill(4)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+    await cluster.start(4, rejoin=True)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 1
+    await cluster.grow_and_fill(3)
+    with pytest.raises(ClusterError, match="alive"):
+        await cluster[1].remove(cluster.host_id(3))
+    lost_key = next(key for key in KEYS if cluster[1].replicas(key) == (cluster.endpoint(3),))
+    await cluster.kill(3)
+    await asyncio.sleep(30)
+    with pytest.raises(ClusterError, match="complete copy"):
+        await cluster[1].remove(cluster.host_id(3))
+    with pytest.raises(ClusterError, match="no reply"):
+        await cluster[1].recreate_lost_partitions()
+    await cluster[1].remove(cluster.host_id(3), force=True)
+    with pytest.raises(ClusterError, match="lost all of their replicas"):
+        await cluster[2].wait_ready(timeout_seconds=20)
+    assert cluster[1].read_replicas(lost_key) == ()
+    assert await cluster[1].recreate_lost_partitions() > 0
+    await cluster.settle()
+    await cluster.write(KEYS)
+    cluster.assert_rows_are_on_exactly_their_owners(1)
+
+
+@in_cluster
+async def test_smaller_side_of_a_partition_does_not_remove_members(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.kill(2, 3)
+    await asyncio.sleep(60)
+    with pytest.raises(ClusterError, match="network partition"):
+        await cluster[1].remove(cluster.host_id(3))
+
+
+@in_cluster
+async def test_store_that_does_not_belong_to_the_node_is_rejected(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
+    await cluster.kill(1)
+    cluster.stores[2] = cluster.stores[1]
+    with pytest.raises(ClusterError, match="belongs to host ID"):
+        await cluster.start(2)
+    cluster.stores[3] = MemoryRowStore()
+    cluster.stores[3].apply([Row(b"key", 1, b"value")])
+    with pytest.raises(ClusterError, match="has rows"):
+        await cluster.start(3)
+    assert cluster.stores[3].row_count == 1
+    cluster.stores[1].write_metadata("roster", b"\xff")
+    with pytest.raises(StoreCorruptError, match="roster"):
+        await cluster.start(1)
+
+
+async def test_bad_arguments_get_one_clear_error() -> None:
+    gossiper = AsyncGossiper(GossipConfig.local())
+    with pytest.raises(ConfigError, match="replication_factor"):
+        ShardedNode(gossiper, MemoryRowStore(), replication_factor=0)
+    async with gossiper:
+        with pytest.raises(LifecycleError, match="has been started"):
+            ShardedNode(gossiper, MemoryRowStore())

@@ -1,0 +1,207 @@
+"""The rules of the roster and of handoff, one at a time. The sharded simulation tests them in combination."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from antientropy.core.placement import PARTITIONS
+from antientropy.core.roster import (
+    HOLDING_STATES,
+    LISTED_STATES,
+    WRITABLE_STATES,
+    Member,
+    PartitionState,
+    Roster,
+    can_release,
+    find_pending_partitions,
+    find_sponsors,
+    follow_placement,
+    merge_peer_roster,
+)
+from antientropy.limits import REMOVED_MEMBERS_MAX
+
+NONE, ENROLLING, FILLING, COMPLETE, DRAINING = PartitionState
+
+
+def member(host_id: str, state: PartitionState = NONE, **fields: Any) -> Member:
+    """Return a member on which partition 0 is in ``state``."""
+    defaults: dict[str, Any] = {"endpoint": f"{host_id}:7000", "replication_factor": 3, "joined": 10, "generation": 10}
+    return Member(host_id=host_id, **defaults | fields).with_states({0: state})
+
+
+def roster(*members: Member, created_at: int = 100, **removed: int) -> Roster:
+    return Roster(created_at, {entry.host_id: entry for entry in members}, removed)
+
+
+@st.composite
+def rosters(draw: st.DrawFn) -> Roster:
+    numbers = st.integers(1, 3)
+    members = [
+        member(host_id, joined=draw(numbers), sequence=draw(numbers), generation=draw(numbers))
+        for host_id in sorted(draw(st.sets(st.sampled_from("abc"))))
+    ]
+    removed = draw(st.dictionaries(st.sampled_from("abc"), numbers))
+    return roster(*members, created_at=draw(st.integers(0, 2)), **removed).merge(Roster())
+
+
+@given(rosters(), rosters(), rosters())
+def test_rosters_converge_in_any_order(first: Roster, second: Roster, third: Roster) -> None:
+    assert first.merge(first) == first
+    assert first.merge(second) == second.merge(first)
+    assert first.merge(second).merge(third) == first.merge(second.merge(third))
+
+
+def test_states() -> None:
+    assert {FILLING, COMPLETE} == WRITABLE_STATES
+    assert {FILLING, COMPLETE, DRAINING} == HOLDING_STATES
+    assert {ENROLLING, FILLING, COMPLETE, DRAINING} == LISTED_STATES
+    assert [int(state) for state in PartitionState] == [0, 1, 2, 3, 4], "stores and peers depend on the numbers"
+
+
+def test_merge_keeps_the_latest_entry_and_the_oldest_cluster() -> None:
+    old, new, wiped = member("a", sequence=4), member("a", sequence=5, generation=11), member("a", joined=12)
+    assert roster(new, created_at=0).merge(roster(old, member("b"))) == roster(new, member("b"))
+    assert roster(new, created_at=7).merge(roster(wiped)) == roster(wiped, created_at=7)
+    assert Roster().merge(Roster()).created_at == 0
+
+
+def test_removal_applies_to_the_store_whatever_its_generation() -> None:
+    removed = roster(a=10).merge(roster(a=3))
+    assert not removed.merge(roster(member("a", generation=99, sequence=99))).members
+    assert removed.is_removed(member("a", generation=99))
+    assert list(removed.merge(roster(member("a", joined=11))).members) == ["a"]
+    assert not removed.is_removed(member("a", joined=11))
+    assert not removed.is_removed(member("b", joined=0))
+    assert list(removed.merge(roster(member("b", joined=0))).members) == ["b"]
+
+
+def test_oldest_removals_are_forgotten_first() -> None:
+    full = Roster(removed={f"host{number}": number + 1 for number in range(REMOVED_MEMBERS_MAX)})
+    assert full.merge(Roster(removed={"a": 10**9})).removed.keys() ^ full.removed.keys() == {"a", "host0"}
+
+
+def test_highest_replication_factor_of_the_staying_members_applies() -> None:
+    members = [member(name, replication_factor=1) for name in "abc"]
+    leaving = member("e", replication_factor=4, is_leaving=True)
+    view = roster(*members, member("d", replication_factor=2), leaving)
+    assert {len(owners) for owners in view.owners} == {2}
+    assert {owner for owners in view.owners for owner in owners} == set("abcd")
+    assert roster(leaving).replication_factor == 0
+
+
+def test_placement_follows_racks_and_placement_keys() -> None:
+    view = roster(*(member(name) for name in "abcd"), member("e", rack="other"), member("f", datacenter="other"))
+    assert all({"e", "f"} < set(owners) for owners in view.owners)
+    before = roster(*(member(name) for name in "abcde"))
+    after = roster(*(member(name) for name in "abcd"), member("z", placement_key="e"))
+    assert ["z" in owners for owners in after.owners] == ["e" in owners for owners in before.owners]
+
+
+def test_node_at_the_address_of_a_dead_member_does_not_stand_in_for_it() -> None:
+    view = roster(member("a", endpoint="h:1", generation=11), member("b", endpoint="h:1"))
+    assert view.endpoints == {"a": "h:1", "b": "b:0"}
+    assert view.host_ids == {"h:1": "a", "b:0": "b"}
+
+
+def test_partition_is_lost_when_nobody_may_have_its_rows() -> None:
+    assert roster(member("a", DRAINING)).find_lost_partitions() == list(range(1, PARTITIONS))
+    assert roster(member("a", ENROLLING)).find_lost_partitions() == list(range(PARTITIONS))
+    assert roster(member("a"), created_at=0).find_lost_partitions() == []
+
+
+@pytest.mark.parametrize(
+    ("is_owner", "state", "peer_state", "expected"),
+    [
+        (True, NONE, DRAINING, ENROLLING),
+        (True, NONE, ENROLLING, None),
+        (True, ENROLLING, COMPLETE, None),
+        (True, FILLING, COMPLETE, None),
+        (True, COMPLETE, COMPLETE, None),
+        (True, DRAINING, COMPLETE, FILLING),
+        (False, NONE, COMPLETE, None),
+        (False, ENROLLING, COMPLETE, NONE),
+        (False, FILLING, COMPLETE, DRAINING),
+        (False, COMPLETE, COMPLETE, DRAINING),
+        (False, COMPLETE, FILLING, None),
+        (False, DRAINING, COMPLETE, None),
+    ],
+)
+def test_transitions(
+    *, is_owner: bool, state: PartitionState, peer_state: PartitionState, expected: PartitionState | None
+) -> None:
+    view = roster(member("me", state, is_leaving=not is_owner), member("peer", peer_state))
+    assert follow_placement(view, "me") == ({} if expected is None else {0: expected})
+
+
+def test_partition_without_owners_is_not_drained() -> None:
+    assert follow_placement(roster(member("me", COMPLETE, is_leaving=True)), "me") == {}
+
+
+@pytest.mark.parametrize(
+    ("is_owner", "state", "peer_state", "is_pending"),
+    [
+        (True, FILLING, FILLING, True),
+        (True, COMPLETE, COMPLETE, False),
+        (False, FILLING, COMPLETE, False),
+        (False, DRAINING, COMPLETE, True),
+        (False, DRAINING, FILLING, False),
+    ],
+)
+def test_pending_partitions(
+    *, is_owner: bool, state: PartitionState, peer_state: PartitionState, is_pending: bool
+) -> None:
+    view = roster(member("me", state, is_leaving=not is_owner), member("peer", peer_state))
+    assert find_pending_partitions(view, "me") == [0] * is_pending
+
+
+def test_enrollment_needs_two_holders_unless_only_one_exists() -> None:
+    a, b, c, enrolling = member("a", COMPLETE), member("b", DRAINING), member("c", FILLING), member("d", ENROLLING)
+    assert find_sponsors(roster(a, b, c), 0, [a, b]) == ["a", "b"]
+    assert find_sponsors(roster(a, b, enrolling), 0, [a, enrolling]) == []
+    assert find_sponsors(roster(a, enrolling), 0, [a, enrolling]) == ["a"]
+    assert find_sponsors(roster(a, c, b=10), 0, [a, b]) == []
+    assert find_sponsors(roster(enrolling), 0, [enrolling]) == []
+
+
+def test_release_needs_every_owner_to_have_participated_and_to_be_complete_afterward() -> None:
+    me, a, b = member("me", DRAINING, is_leaving=True), member("a", COMPLETE), member("b", COMPLETE)
+    view = roster(me, a, b)
+    assert can_release(view, 0, {"me", "a", "b"}, [a, b])
+    assert can_release(view, 0, {"a", "b"}, [a, b])
+    assert not can_release(view, 0, {"me", "a"}, [a, b])
+    assert not can_release(view, 0, {"me", "a", "b"}, [a])
+    assert not can_release(view, 0, {"me", "a", "b"}, [a, member("b", DRAINING)])
+    assert not can_release(roster(me, a, member("b", DRAINING)), 0, {"me", "a", "b"}, [a, b])
+    assert not can_release(roster(me), 0, {"me"}, [])
+
+
+def test_peer_cannot_change_the_local_entry() -> None:
+    me = member("me", COMPLETE, sequence=5)
+    assert merge_peer_roster(roster(me), "me", roster(member("me"), member("a"), created_at=200)) == (
+        roster(me, member("a")),
+        False,
+    )
+    assert merge_peer_roster(roster(me), "me", roster(member("me", joined=11), me=10)) == (roster(me, me=10), False)
+
+
+@pytest.mark.parametrize(
+    "remembered",
+    [member("me", sequence=9), member("me", sequence=5, generation=9), member("me", joined=11, sequence=2)],
+    ids=["later changes", "the same number of changes", "an empty store meanwhile"],
+)
+def test_restored_store_is_incomplete_and_supersedes_what_the_cluster_remembers(remembered: Member) -> None:
+    me = member("me", COMPLETE, sequence=5).with_states({1: DRAINING})
+    merged, may_lack_rows = merge_peer_roster(roster(me), "me", roster(remembered))
+    expected = replace(me.with_states({0: FILLING}), joined=remembered.joined, sequence=remembered.sequence + 1)
+    assert (merged, may_lack_rows) == (roster(expected), True)
+    assert roster(remembered).merge(merged) == merged
+
+
+def test_member_of_a_cluster_that_was_created_a_second_time_is_incomplete() -> None:
+    merged, may_lack_rows = merge_peer_roster(roster(member("me", COMPLETE)), "me", roster(created_at=99))
+    assert (merged, may_lack_rows) == (roster(member("me", FILLING, sequence=1), created_at=99), True)

@@ -1,0 +1,149 @@
+"""Sharded clusters of real nodes on the in-memory network, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import uuid
+from collections.abc import Awaitable, Callable
+from typing import Any, Concatenate, ParamSpec
+
+from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode, partition_of
+from antientropy.testing import transport as repair_transport
+from gossiper import AsyncGossiper, GossipConfig
+from gossiper.testing import MemoryNetwork, MemoryTransport, VirtualClock, run
+
+P = ParamSpec("P")
+#: Keys in twelve partitions. The other partitions are empty, so that they need no sessions.
+KEYS = [key for number in range(1_000) if partition_of(key := b"key%d" % number) % 22 == 0]
+
+
+class ShardedCluster:
+    """Nodes by number. A node keeps its store, its host ID and its endpoint when it is started again."""
+
+    def __init__(self) -> None:
+        self.network = MemoryNetwork()
+        self.clock = VirtualClock()
+        self.nodes: dict[int, ShardedNode] = {}
+        self.stores: dict[int, MemoryRowStore] = {}
+        self.truth: dict[bytes, Row] = {}
+        self.replication_factor = 3
+
+    def __getitem__(self, number: int) -> ShardedNode:
+        return self.nodes[number]
+
+    @staticmethod
+    def endpoint(number: int) -> str:
+        return f"127.0.0.{number}:7000"
+
+    @staticmethod
+    def host_id(number: int) -> str:
+        return str(uuid.UUID(int=number))
+
+    def now(self) -> float:
+        return self.clock.now().wall
+
+    async def start(self, *numbers: int, **settings: Any) -> None:
+        for number in numbers:
+            defaults = {
+                "cluster_name": "test",
+                "listen": self.endpoint(number),
+                "host_id": self.host_id(number),
+                "seeds": tuple(map(self.endpoint, (1, 2, 3))),
+                "random_seed": number,
+            }
+            config = GossipConfig(**defaults | settings)
+            node = ShardedNode(
+                AsyncGossiper(config, transport=MemoryTransport(self.network, config.listen), clock=self.clock.now),
+                self.stores.setdefault(number, MemoryRowStore()),
+                replication_factor=self.replication_factor,
+                config=RepairConfig(
+                    version_at=lambda seconds: int(seconds * 1e6), propagation_delay_seconds=5, vouch_step_seconds=1
+                ),
+                schedule=SchedulerSettings(enabled=False),
+                transport=repair_transport.MemoryTransport(self.network, config.listen),
+                random=random.Random(number),
+                clock=self.now,
+            )
+            repair_transport.serve(self.network, config.listen, node.repair_service.peer_service)
+            await node.start()
+            self.nodes[number] = node
+
+    async def kill(self, *numbers: int) -> None:
+        for number in numbers:
+            node = self.nodes.pop(number)
+            endpoint = node.gossiper.endpoint
+            await node.gossiper.abort()
+            self.network.kill(endpoint)
+            await node.stop()
+
+    async def wait_until(self, condition: Callable[[], object], seconds: int = 200) -> None:
+        for _ in range(seconds):
+            if condition():
+                return
+            await asyncio.sleep(1)
+        raise AssertionError(f"timed out: { {number: node.status() for number, node in self.nodes.items()} }")
+
+    async def settle(self) -> None:
+        """Wait until the running nodes are the only members, and all handoffs have finished."""
+        nodes = list(self.nodes.values())
+        await self.wait_until(
+            lambda: (
+                nodes[0].roster.created_at
+                and len(nodes[0].roster.members) == len(nodes)
+                and all(node.roster == nodes[0].roster and node.status().is_idle for node in nodes)
+            )
+        )
+
+    async def grow_and_fill(self, count: int, **settings: Any) -> None:
+        await self.start(*range(1, count + 1), **settings)
+        await self.settle()
+        await self.write(KEYS)
+
+    async def write(self, keys: list[bytes], *, deleted: bool = False) -> None:
+        running = {node.gossiper.endpoint: node for node in self.nodes.values()}
+        for key in keys:
+            row = self.truth[key] = Row(key, int(self.now() * 1e6), b"" if deleted else b"value", deleted)
+            for endpoint in next(iter(running.values())).write_replicas(key):
+                if endpoint in running:
+                    await running[endpoint].apply([row])
+        await asyncio.sleep(1)
+
+    async def repair_all(self) -> None:
+        await asyncio.sleep(10)
+        for node in self.nodes.values():
+            async for _ in node.repair_service.repair(node.keyspace):
+                pass
+        await asyncio.sleep(11)
+
+    def assert_rows_are_on_exactly_their_owners(self, copies: int = 3) -> None:
+        for key, row in self.truth.items():
+            holders = {node.gossiper.endpoint for node in self.nodes.values() if self._get(node, key) == row}
+            assert len(holders) == copies
+            assert all(
+                set(node.replicas(key)) == set(node.read_replicas(key)) == holders for node in self.nodes.values()
+            )
+        assert sum(node.store.row_count for node in self.nodes.values()) == copies * len(self.truth)
+
+    @staticmethod
+    def _get(node: ShardedNode, key: bytes) -> Row | None:
+        assert isinstance(node.store, MemoryRowStore)
+        return node.store.get(key)
+
+
+def in_cluster(test: Callable[Concatenate[ShardedCluster, P], Awaitable[None]]) -> Callable[P, None]:
+    """Run a coroutine test in virtual time, with an empty cluster as its first argument."""
+
+    async def main(*args: P.args, **kwargs: P.kwargs) -> None:
+        cluster = ShardedCluster()
+        try:
+            await test(cluster, *args, **kwargs)
+        finally:
+            await cluster.kill(*cluster.nodes)
+            await cluster.network.close()
+
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
+        run(main(*args, **kwargs))
+
+    wrapper.__name__, wrapper.__doc__ = test.__name__, test.__doc__
+    return wrapper
