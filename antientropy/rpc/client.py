@@ -148,7 +148,7 @@ class PeerClient:
         return self._is_open
 
     async def validate(self, request: pb.ValidateRequest) -> pb.ValidateResponse:
-        """Compare the roots of many ranges in one round trip.
+        """Return the result of comparing the roots of many ranges in one round trip.
 
         Raises:
             PeerError: The peer failed.

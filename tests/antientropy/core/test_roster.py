@@ -100,6 +100,7 @@ def test_placement_follows_racks_and_placement_keys() -> None:
     before = roster(*(member(name) for name in "abcde"))
     after = roster(*(member(name) for name in "abcd"), member("z", placement_key="e"))
     assert ["z" in owners for owners in after.owners] == ["e" in owners for owners in before.owners]
+    assert {owner for owners in after.owners for owner in owners} == set("abcdz")
 
 
 def test_node_at_the_address_of_a_dead_member_does_not_stand_in_for_it() -> None:
@@ -187,6 +188,7 @@ def test_peer_cannot_change_the_local_entry() -> None:
         False,
     )
     assert merge_peer_roster(roster(me), "me", roster(member("me", joined=11), me=10)) == (roster(me, me=10), False)
+    assert merge_peer_roster(roster(me), "me", roster(me=10)) == (roster(me, me=10), False)
 
 
 @pytest.mark.parametrize(
