@@ -71,6 +71,29 @@ def test_file_growth_is_measured_for_every_role() -> None:
     assert all(case["file_mb"] > 0 for case in cases)
 
 
+def test_equal_shards_are_repaired_without_reading_rows() -> None:
+    *equal_cases, unequal = run_benchmark("sharded_repair", "--rows", "500")["cases"]
+    assert [(case["rows_read"], case["round_trips_per_peer"]) for case in equal_cases] == [(0, 2)] * 2
+    assert unequal["rows_read"] > 0
+
+
+def test_seventh_node_receives_little_more_than_it_owns() -> None:
+    (case,) = run_benchmark("sharded_join", "--rows", "1000", "--racks", "3", "--sets", "5")["cases"]
+    assert 1 <= case["ratio"] <= 1.2
+
+
+def test_no_node_owns_much_more_than_its_share() -> None:
+    cases = run_benchmark("sharded_balance", "--nodes", "6,24", "--sets", "5")["cases"]
+    assert [1 <= case["highest_max"] <= 1.3 for case in cases] == [True, True]
+
+
+@pytest.mark.process
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_empty_shard_replica_is_filled_and_restarted() -> None:
+    result = run_benchmark("sharded_fill", "--rows", "2000")
+    assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"]) > 0
+
+
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
     result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")
