@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from tests.simulation.options import NODES_MAX, Options
+from tests.simulation.options import NODES_MAX, SECONDS, SHARDED_SECONDS, Options
 from tests.simulation.run import run_seed
 
 
@@ -21,11 +21,14 @@ from tests.simulation.run import run_seed
 @click.option("--store", is_flag=True, help="Simulate key-value store nodes, with replication and repair.")
 @click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
+@click.option("--sharded", is_flag=True, help="Simulate a sharded cluster whose nodes join, leave and lose stores.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
 @click.option("--tls", is_flag=True, help="Make members sign what they publish. Has no effect with --store.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
 @click.option(
-    "--seconds", type=click.FloatRange(1), default=45.0, show_default=True, help="Virtual seconds of fault injection."
+    "--seconds",
+    type=click.FloatRange(1),
+    help=f"Virtual seconds of fault injection. The default is {SECONDS:g}, or {SHARDED_SECONDS:g} with --sharded.",
 )
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
@@ -34,10 +37,13 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
         raise click.UsageError("--leaders cannot be combined with --store or --tls")
     if settings["overload"] and (settings["store"] or settings["leaders"]):
         raise click.UsageError("--overload cannot be combined with --store or --leaders")
+    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb", "tls")):
+        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload, --lmdb or --tls")
+    settings["seconds"] = settings["seconds"] or (SHARDED_SECONDS if settings["sharded"] else SECONDS)
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()
     measurements: defaultdict[str, list[float]] = defaultdict(list)
-    failure_count = 0
+    failed_seeds: list[int] = []
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
         results = map(run_seed, options) if jobs == 1 else pool.map(run_seed, options)
         for seed_options, result in zip(options, results, strict=True):
@@ -50,7 +56,7 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
                     f"trace {result.digest}"
                 )
                 continue
-            failure_count += 1
+            failed_seeds.append(seed_options.seed)
             lines = (
                 *result.trace,
                 f"seed {seed_options.seed} violates {result.violation}",
@@ -62,8 +68,10 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
             f"{name} in {len(values)} seeds: min {min(values):.3f}, mean {fmean(values):.3f}, max {max(values):.3f}"
         )
     counts = ", ".join(f"{number} {name}" for name, number in sorted(totals.items()))
-    click.echo(f"{count} seeds, {failure_count} failed: {counts}")
-    sys.exit(1 if failure_count else 0)
+    if failed_seeds:
+        click.echo(f"failed seeds: {', '.join(map(str, failed_seeds))}")
+    click.echo(f"{count} seeds, {len(failed_seeds)} failed: {counts}")
+    sys.exit(1 if failed_seeds else 0)
 
 
 if __name__ == "__main__":

@@ -40,8 +40,8 @@ _IDLE_SECONDS: Final = 5.0
 _REPLACEMENT_ATTEMPTS: Final = 4
 
 
-async def inject_faults(world: World, seconds: float) -> None:
-    """Inject each kind of fault at its configured rate for the given number of ``seconds``."""
+async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault] | None = None) -> None:
+    """Inject each of ``kinds``, by default ``FAULTS``, at its configured rate for the given number of ``seconds``."""
     rng = world.create_rng("faults")
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
@@ -54,9 +54,8 @@ async def inject_faults(world: World, seconds: float) -> None:
         await asyncio.sleep(wait_seconds)
         (kind,) = rng.choices(list(rates), list(rates.values()))
         duration_seconds = rng.uniform(1.0, world.swarm.fault_seconds_max)
-        faults.append(
-            loop.create_task(_run_fault(world, kind, _choose_victim(world, rng), rng, duration_seconds), name=kind)
-        )
+        run = _run_fault(world, (kinds or FAULTS)[kind], _choose_victim(world, rng), rng, duration_seconds)
+        faults.append(loop.create_task(run, name=kind))
     await asyncio.sleep(deadline - loop.time())
     world.end_faults()
     if faults:
@@ -72,11 +71,12 @@ def _choose_victim(world: World, rng: Random) -> Machine:
     return rng.choice(leaders if leaders and rng.random() < 0.5 else world.machines)
 
 
-async def _run_fault(world: World, kind: str, machine: Machine, rng: Random, seconds: float) -> None:
+async def _run_fault(world: World, fault: Fault, machine: Machine, rng: Random, seconds: float) -> None:
+    kind = fault.__name__
     world.counts[kind] += 1
     world.log(f"{kind} {machine.endpoint} for {seconds:.3f} s")
     with suppress(FaultPhaseEndedError):
-        await FAULTS[kind](world, machine, Random(rng.random()), seconds)
+        await fault(world, machine, Random(rng.random()), seconds)
 
 
 async def heal(world: World, core: list[Machine]) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, Protocol
 
+from antientropy.errors import AntiEntropyError
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper_tools.kvstore.errors import KvStoreError
@@ -137,7 +138,7 @@ class Machine:
 
             try:
                 self.node = await process.run(start())
-            except (KvStoreError, GossipError, KilledError) as error:
+            except (AntiEntropyError, KvStoreError, GossipError, KilledError) as error:
                 self.network.kill(self.endpoint)
                 await process.cancel_tasks()
                 self.close_disk()

@@ -14,6 +14,9 @@ from random import Random
 from typing import Final, NamedTuple
 
 NODES_MAX: Final = 100
+#: The default durations of the fault phase. A virtual second of a sharded cluster takes far more CPU time.
+SECONDS: Final = 45.0
+SHARDED_SECONDS: Final = 25.0
 #: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
 SEEDS_PER_CHURN: Final = 8
 CHURN_NODES: Final = 7
@@ -36,20 +39,22 @@ class Options:
     """Whether to check leadership instead of the convergence of states."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
+    sharded: bool = False
+    """Whether to run sharded nodes through changes of topology."""
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
     """Whether members have certificates and sign their states. Ignored if ``store`` is set."""
     nodes: int | None = None
     """The initial number of nodes, or None to derive it from the seed."""
-    seconds: float = 45.0
+    seconds: float = SECONDS
     """The virtual duration of the fault phase, which is followed by healing."""
 
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
-        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload
+        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--sharded"] * self.sharded
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
@@ -106,6 +111,25 @@ LEADER_RATES: Final[Mapping[str, Rate]] = {
     "one_way_link": Rate(0.5, 0.03, 0.5),
     "slow": Rate(0.3, 0.005, 0.05),
     "links": Rate(0.5, 0.02, 0.2),
+}
+SHARDED_RATES: Final[Mapping[str, Rate]] = {
+    "join": Rate(0.8, 0.02, 0.08),
+    "decommission": Rate(0.6, 0.02, 0.1),
+    "change_factor": Rate(0.2, 0.015, 0.04),
+    "remove": Rate(0.4, 0.02, 0.1),
+    "replace": Rate(0.25, 0.02, 0.06),
+    "wipe": Rate(0.25, 0.02, 0.06),
+    "restore": Rate(0.3, 0.03, 0.1),
+    "repair": Rate(0.8, 0.05, 0.3),
+    "crash": Rate(0.4, 0.02, 0.08),
+    "crash_at_write": Rate(0.4, 0.03, 0.12),
+    "restart_all": Rate(0.15, 0.015, 0.04),
+    "pause": Rate(0.2, 0.02, 0.06),
+    "clock": Rate(0.3, 0.02, 0.1),
+    "partition": Rate(0.5, 0.02, 0.1),
+    "one_way_link": Rate(0.4, 0.03, 0.2),
+    "slow": Rate(0.4, 0.02, 0.1),
+    "links": Rate(0.4, 0.02, 0.1),
 }
 
 
@@ -168,6 +192,16 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         repair_period_seconds=draw_rate(0.7, 5.0, 30.0),
         clock_skew_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
     )
+    if options.sharded:
+        return replace(
+            swarm,
+            nodes=options.nodes or rng.choice([3, 3, 3, 4]),
+            rates={name: draw_rate(*bounds) for name, bounds in SHARDED_RATES.items()},
+            clock_error_seconds_max=1.0,
+            fault_seconds_max=rng.choice([5.0, 25.0]),
+            operations_per_second=rng.uniform(0.5, 5.0),
+            repair_period_seconds=draw_rate(0.25, 20.0, 40.0),
+        )
     if options.overload:
         return replace(swarm, nodes=options.nodes or rng.randint(*OVERLOAD_NODES), detection="monitors")
     if rng.random() < MIXED_FRACTION:

@@ -22,6 +22,8 @@ from tests.simulation.observer import observe_engines
 from tests.simulation.options import LARGE_NODES, Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
+from tests.simulation.sharded.phases import run_sharded_phases
+from tests.simulation.sharded.world import ShardedWorld
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
@@ -55,9 +57,11 @@ def run_seed(options: Options) -> SeedResult:
         _disable_logging_and_fsync(),
         ProcessRunner(limit_seconds=options.seconds + _FINISH_TIMEOUT_SECONDS) as runner,
     ):
-        world = World(options, Path(directory))
+        world = (ShardedWorld if options.sharded else World)(options, Path(directory))
         with ExitStack() as stack:
-            if not (options.leaders or options.overload):
+            if isinstance(world, ShardedWorld):
+                stack.enter_context(world.patch_library())
+            elif not (options.leaders or options.overload):
                 world.observers = stack.enter_context(observe_engines(world.owners, world.network, world.report))
             try:
                 runner.run(_run_until_violation(world))
@@ -91,7 +95,9 @@ async def _run_phases(world: World) -> None:
     for _ in range(world.swarm.nodes):
         world.add_machine()
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
-    if world.options.leaders:
+    if isinstance(world, ShardedWorld):
+        await run_sharded_phases(world)
+    elif world.options.leaders:
         await run_leadership_phases(world)
     elif world.options.overload:
         await run_overload_phases(world)

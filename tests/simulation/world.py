@@ -63,6 +63,8 @@ class World:
         if self._ca_directory is not None:
             create_ca(self._ca_directory, "simulation")
             issue_certificate(self._ca_directory, self._ca_directory / OPERATOR, OPERATOR)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop, which is remembered because a simulated thread job logs without a running one."""
         self._hash = hashlib.sha256()
         self._faults_over = asyncio.Event()
 
@@ -72,7 +74,8 @@ class World:
 
     def log(self, line: str) -> None:
         """Add a line to the trace."""
-        line = f"{asyncio.get_running_loop().time() - START_MONOTONIC_SECONDS:9.3f} {line}"
+        self._loop = self._loop or asyncio.get_running_loop()
+        line = f"{self._loop.time() - START_MONOTONIC_SECONDS:9.3f} {line}"
         self._hash.update(line.encode())
         self.trace.append(line)
 
