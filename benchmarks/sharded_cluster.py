@@ -103,7 +103,8 @@ class Cluster:
                 interval_seconds=0.5,
                 acceptable_pause_seconds=60,  # All nodes share one interpreter.
             )
-            self.stores.append(self._stack.enter_context(CountingStore(self._directory / str(number), durable=False)))
+            self.stores.append(CountingStore(self._directory / str(number), durable=False))
+            self._stack.enter_context(self.stores[-1])
             self.transports.append(CountingTransport())
             self._stack.push_async_callback(self.transports[-1].close)
             node = ShardedNode(

@@ -89,6 +89,11 @@ class Oracle:
             del self.rows[key]
             self.deleted.append(key)
 
+    def generate_key(self) -> str:
+        """Return a new key in one of every four partitions, because a handoff takes time for each that has rows."""
+        keys = (self._random.randbytes(8).hex() for _ in range(1000))
+        return next(key for key in keys if partition_of(key.encode()) % 4 == 0)
+
     @contextmanager
     def keep_writing(self) -> Iterator[None]:
         """Insert, update and delete rows in a thread. Most rows are written once, so that a loss stays visible."""
@@ -97,7 +102,9 @@ class Oracle:
         def write_until_stopped() -> None:
             while not stop_event.wait(0.05):
                 old_key, value = self._random.choice(list(self.rows)), self._random.randbytes(20)
-                self.write(*self._random.choice([(value.hex(), value)] * 3 + [(old_key, value), (old_key, None)]))
+                self.write(
+                    *self._random.choice([(self.generate_key(), value)] * 3 + [(old_key, value), (old_key, None)])
+                )
 
         with ThreadPoolExecutor(1) as executor:
             writer = executor.submit(write_until_stopped)
@@ -161,7 +168,7 @@ def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
         node.start(seed, delay)
     wait_for_handoff(nodes[:3])
     for number in range(200):
-        oracle.write(f"old{number}", Random(number).randbytes(20_000))
+        oracle.write(oracle.generate_key(), Random(number).randbytes(20_000))
 
     with oracle.keep_writing():
         # The throttle stretches the handoff of one node, so that it is killed in the middle.

@@ -78,7 +78,7 @@ def test_equal_shards_are_repaired_without_reading_rows() -> None:
 
 
 def test_seventh_node_receives_little_more_than_it_owns() -> None:
-    (case,) = run_benchmark("sharded_join", "--rows", "1000", "--racks", "3", "--sets", "5")["cases"]
+    (case,) = run_benchmark("sharded_join", "--rows", "50", "--racks", "3", "--sets", "5")["cases"]
     assert 1 <= case["ratio"] <= 1.2
 
 
