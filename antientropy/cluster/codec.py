@@ -17,6 +17,8 @@ _ID_BYTES_MAX: Final = 64
 _NAME_BYTES_MAX: Final = 256
 #: The highest generation or sequence number. It leaves room for the increments of a member that has to exceed one.
 _COUNTER_MAX: Final = 2**63
+_DIGIT_VALUES: Final = bytes.maketrans(b"0123456789abcdef", bytes(range(16)))
+_VALID_STATES: Final = bytes(PartitionState)
 _COPIED_FIELDS: Final = (
     *("host_id", "endpoint", "datacenter", "rack", "placement_key"),
     *("replication_factor", "is_leaving", "joined", "generation", "sequence"),
@@ -27,8 +29,7 @@ def encode_roster(roster: Roster) -> pb.Roster:
     """Encode a roster, with its members in a canonical order."""
     message = pb.Roster(created_at=roster.created_at, removed=roster.removed)
     for _, member in sorted(roster.members.items()):
-        states = member.partitions
-        packed_states = bytes(high << 4 | low for high, low in zip(states[::2], states[1::2], strict=True))
+        packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
         message.members.add(partitions=packed_states, **{name: getattr(member, name) for name in _COPIED_FIELDS})
     return message
 
@@ -68,8 +69,8 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
     _check_length("endpoint", entry.endpoint, 1, ENDPOINT_BYTES_MAX)
     _check_length("data center", entry.datacenter, 0, _NAME_BYTES_MAX)
     _check_length("rack", entry.rack, 0, _NAME_BYTES_MAX)
-    states = bytes(state for pair in entry.partitions for state in divmod(pair, 16))
-    if len(states) != PARTITIONS or max(states) > max(PartitionState):
+    states = entry.partitions.hex().encode().translate(_DIGIT_VALUES)
+    if len(states) != PARTITIONS or states.translate(None, _VALID_STATES):
         raise PeerMessageError(f"invalid roster: the partition states of {entry.host_id} are malformed")
     if not 1 <= entry.replication_factor <= REPLICAS_MAX:
         raise PeerMessageError(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -160,9 +160,12 @@ class Handoff:
             return f"waiting for members that are down: {', '.join(down)}; start them, or use nodetool removenode"
         return self._repair_failure
 
-    def _find_members(self, partitions: Iterable[int]) -> set[str]:
-        roster = self._ring.roster
-        return {host_id for partition in partitions for host_id in roster.find_members(partition, LISTED_STATES)}
+    def _find_members(self, partitions: Collection[int]) -> set[str]:
+        return {
+            host_id
+            for host_id, member in self._ring.roster.members.items()
+            if any(member.partitions[partition] in LISTED_STATES for partition in partitions)
+        }
 
     # --- partitions without rows ---
 

@@ -46,6 +46,11 @@ REMOVED_MESSAGE: Final = (
     "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
     "an empty store and an empty data directory"
 )
+_IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
+
+
+def _find_writable(member: Member) -> Buckets:
+    return _IS_WRITABLE[np.frombuffer(member.partitions, np.uint8)]
 
 
 class Ring:
@@ -227,8 +232,8 @@ class Ring:
 
     async def _commit(self, roster: Roster, host_id: str) -> None:
         member = roster.members[host_id]
-        was_open = np.isin(list(self.member.partitions), list(WRITABLE_STATES)) if self.host_id else None
-        is_open = np.isin(list(member.partitions), list(WRITABLE_STATES)) & (not roster.is_removed(member))
+        was_open = _find_writable(self.member) if self.host_id else None
+        is_open = _find_writable(member) & (not roster.is_removed(member))
         data = codec.encode_roster(roster).SerializeToString(deterministic=True)
 
         def save() -> None:
@@ -241,9 +246,9 @@ class Ring:
         except BaseException:
             self._closed_partitions = None  # The next update makes the store match the roster in memory again.
             raise
-        previous_states = self.member.partitions if self.host_id else member.partitions
-        for partition in range(PARTITIONS):
-            self.change_counts[partition] += previous_states[partition] != member.partitions[partition]
+        if self.host_id and (previous_states := self.member.partitions) != member.partitions:
+            for partition in range(PARTITIONS):
+                self.change_counts[partition] += previous_states[partition] != member.partitions[partition]
         self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(data), None
         self.notify()
 
@@ -273,15 +278,25 @@ class Ring:
         """Return one range for each partition that this member holds, with all listed members as its replicas."""
         if self._ranges is None:
             held = self.member.find_partitions(*HOLDING_STATES) if self.host_id and not self.is_removed else ()
-            self._ranges = [self._build_range(partition) for partition in held if partition not in self._withdrawn]
+            # Many partitions have the same owners and states, and every change of the roster leads here.
+            columns = (member.partitions for member in self.roster.members.values())
+            patterns = list(zip(self.roster.owners, *columns, strict=True))
+            examples = {patterns[partition]: partition for partition in held}
+            replicas = {pattern: self._find_replicas(partition) for pattern, partition in examples.items()}
+            self._ranges = [
+                ReplicatedRange(PARTITION_RANGES[partition], *replicas[patterns[partition]])
+                for partition in held
+                if partition not in self._withdrawn
+            ]
         return self._ranges
 
-    def _build_range(self, partition: int) -> ReplicatedRange:
+    def _find_replicas(self, partition: int) -> tuple[tuple[str, ...], str]:
+        """Return the endpoints of all replicas of ``partition``, and the endpoint of its primary."""
         roster = self.roster
         listed, holders = roster.find_members(partition, LISTED_STATES), roster.find_members(partition, HOLDING_STATES)
         primary = next((host_id for host_id in roster.owners[partition] if host_id in holders), holders[0])
         replicas = tuple(sorted(roster.endpoints[host_id] for host_id in listed))
-        return ReplicatedRange(PARTITION_RANGES[partition], replicas, roster.endpoints[primary])
+        return replicas, roster.endpoints[primary]
 
     def is_alive(self, endpoint: str) -> bool:
         """Return True if the member that the roster lists at ``endpoint`` is up."""

@@ -119,7 +119,10 @@ class Member:
 
     def with_states(self, states: Mapping[int, PartitionState]) -> Member:
         """Return a copy in which the given partitions have new states."""
-        return replace(self, partitions=bytes(states.get(index, old) for index, old in enumerate(self.partitions)))
+        partitions = bytearray(self.partitions)
+        for partition, state in states.items():
+            partitions[partition] = state
+        return replace(self, partitions=bytes(partitions))
 
 
 @dataclass(frozen=True)
@@ -185,12 +188,13 @@ class Roster:
 
     def find_members(self, partition: int, states: Collection[PartitionState]) -> list[str]:
         """Return the sorted host IDs of the members on which ``partition`` is in one of ``states``."""
-        return sorted(host_id for host_id, member in self.members.items() if member.partitions[partition] in states)
+        return sorted([host_id for host_id, member in self.members.items() if member.partitions[partition] in states])
 
     def find_lost_partitions(self) -> list[int]:
         """Return the partitions whose holders have all been removed or have lost their stores."""
-        partitions = range(PARTITIONS) if self.created_at else ()
-        return [partition for partition in partitions if not self.find_members(partition, HOLDING_STATES)]
+        columns = zip(bytes(PARTITIONS), *(member.partitions for member in self.members.values()), strict=True)
+        lost = [partition for partition, states in enumerate(columns) if HOLDING_STATES.isdisjoint(states)]
+        return lost if self.created_at else []
 
     def are_owners_complete(self, partition: int) -> bool:
         """Return True if ``partition`` has owners, and all of them are known to be complete."""
