@@ -114,6 +114,7 @@ class Handoff:
         self._store = store
         self._executor = executor
         self._interval_seconds = interval_seconds
+        self._unasked_peers: set[str] | None = None
         self._owners: Sequence[Sequence[str]] = ()
         self._placed_at, self._drainable_since = 0.0, math.inf
         self._empty_lock = asyncio.Lock()
@@ -176,6 +177,7 @@ class Handoff:
             StoreError: The store failed.
         """
         ring = self._ring
+        await self._check_for_missed_purges()
         await ring.set_states(self._find_due_transitions)
         await self._enroll()
         await self.drop_released()
@@ -196,6 +198,27 @@ class Handoff:
         if len(drainable) < outgoing_count and now - self._drainable_since < _DRAIN_INTERVALS * self._interval_seconds:
             deferred.add(PartitionState.DRAINING)
         return {partition: state for partition, state in transitions.items() if state not in deferred}
+
+    async def _check_for_missed_purges(self) -> None:
+        """Stop serving reads from partitions that were purged without this store, which must then be an old backup.
+
+        A store can only be restored while its node is stopped, so each peer is asked once after the start.
+        """
+        ring = self._ring
+        if self._unasked_peers is None:
+            self._unasked_peers = self._find_members(ring.member.find_partitions(PartitionState.COMPLETE))
+        self._unasked_peers &= ring.roster.members.keys() - {ring.host_id}
+        if not (replies := await self._exchange.exchange_with(self._unasked_peers, with_watermarks=True)):
+            return
+        local = await in_thread(self._executor, self._service.peer_service.watermarks[self._keyspace].read)
+        missed = {
+            partition
+            for reply in replies.values()
+            for partition in reply.member.find_partitions(*HOLDING_STATES)
+            if reply.watermarks is not None and reply.watermarks.purge_watermarks[partition] > local.repaired[partition]
+        }.intersection(ring.member.find_partitions(PartitionState.COMPLETE))
+        await self._set_unchanged(self._read_change_counts(missed), PartitionState.FILLING)
+        self._unasked_peers -= replies.keys()
 
     async def _enroll(self) -> None:
         ring = self._ring
@@ -316,7 +339,7 @@ class Handoff:
         drained = {partition: counts[partition] for partition in states if states[partition] == PartitionState.DRAINING}
         if filled:
             await self._set_unchanged(filled, PartitionState.COMPLETE)
-            logger.info("handoff: %d partitions are now complete on this node", len(filled))
+            logger.info("handoff: partitions that are now complete on this node: %d", len(filled))
         if drained:
             await self._release(drained, participants)
 
@@ -338,7 +361,7 @@ class Handoff:
             await self._set_unchanged(releasable, PartitionState.NONE)
             self._undropped.update(releasable)
         if releasable:
-            logger.info("handoff: %d partitions are on all of their owners and will be dropped", len(releasable))
+            logger.info("handoff: partitions that all owners have, and that will be dropped: %d", len(releasable))
 
     def _read_change_counts(self, partitions: Iterable[int]) -> dict[int, int]:
         return {partition: self._ring.change_counts[partition] for partition in partitions}

@@ -20,11 +20,11 @@ from antientropy.coordinator.progress import RepairProgress
 from antientropy.coordinator.session import RepairSession, SessionResult
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TokenRange, subtract
 from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
 from antientropy.history import RepairedRange, RepairHistory
 from antientropy.membership import SelectedRange, describe_ring_change
-from antientropy.models import RepairInfo, RepairState
+from antientropy.models import RepairFault, RepairInfo, RepairState, RepairUpdate
 from antientropy.replica.watermarks import compute_repair_version
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
@@ -32,7 +32,7 @@ RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
 
 #: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
 _CONFIRM_INTERVAL_SECONDS: Final = 2.0
-#: The number of ranges per fault, and of faults, that the outcome names. The progress messages name all of them.
+#: The number of ranges per fault, and of faults, that messages name. The last update lists all of them.
 _NAMED_MAX: Final = 5
 #: The base of the exponential, randomized backoff while another repair holds a range.
 _BACKOFF_BASE_SECONDS: Final = 0.5
@@ -65,6 +65,8 @@ class RepairCoordinator:
         """The ranges that may still be out of sync, by reason."""
         self._skipped_replicas: dict[str, str] = {}
         """The replicas that one of the faults has affected, with the first reason for each."""
+        self._notes: list[str] = []
+        """The limitations of a completed repair."""
         self._finished_count = 0
         self._unconfirmed: dict[ValidatedRange, int] = {}
         """The repaired ranges that have yet to be confirmed, with the number of rows that differed in each."""
@@ -311,9 +313,20 @@ class RepairCoordinator:
         self._faults.setdefault(reason, []).append(selection.token_range)
         for endpoint in selection.peers:
             self._skipped_replicas.setdefault(endpoint, reason)
-        self.progress.report(f"Tokens {selection.token_range}: {reason}")
+        if len(self._faults[reason]) <= _NAMED_MAX:
+            self.progress.report(f"Tokens {selection.token_range}: {reason}")
 
     # --- outcome ---
+
+    def add_findings(self, update: RepairUpdate) -> RepairUpdate:
+        """Return the last update with all faults and omissions, which its message only abbreviates."""
+        options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
+        faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
+        faults += [RepairFault(reason, tuple(sorted(ranges))) for reason, ranges in self._faults.items()]
+        # With primary_only, the caller has asked for this node's part of the ranges only.
+        requested_ranges = () if options.primary_only else options.token_ranges
+        unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))
+        return replace(update, faults=tuple(faults), unheld_ranges=unheld_ranges, notes=tuple(self._notes))
 
     def _summarize_outcome(self) -> tuple[RepairState, str]:
         """Record the skipped replicas, and return the final state of the repair and a summary message."""
@@ -334,7 +347,9 @@ class RepairCoordinator:
         if not self._participating_peers:
             if all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):
                 message = f"Replication factor is 1. No repair is needed for keyspace '{context.keyspace}'"
+                self._notes = ["the replication factor is 1, so there was nothing to compare"]
                 return RepairState.COMPLETED, message
+            self._notes = ["no other replica was selected, so there was nothing to compare"]
             return RepairState.COMPLETED, f"{operation} completed successfully: no other replica was selected"
         if reasons:
             return (
@@ -343,6 +358,7 @@ class RepairCoordinator:
             )
         notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
         notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
+        self._notes = list(notes)
         if _count_tokens(context.options.token_ranges) > _count_tokens([part.token_range for part in context.ranges]):
             kind = "primary replica" if context.options.primary_only else "replica"
             notes.append(

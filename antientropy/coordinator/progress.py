@@ -190,9 +190,10 @@ class RepairProgress:
         """Report a single step. Unless tracing is on, only the first ``DETAIL_LINES_MAX`` steps are reported."""
         self._detail_line_count += 1
         if self._is_tracing or self._detail_line_count <= DETAIL_LINES_MAX:
-            self.report(message)
+            logger.debug("repair %s: %s", self._repair_id, message)
+            self._publish(message)
         elif self._detail_line_count == DETAIL_LINES_MAX + 1:
-            self.report("Too many steps to list, so further steps are omitted; use --trace to see all of them")
+            self._publish("Too many steps to list, so further steps are omitted; use --trace to see all of them")
 
     def report_call(self, call: CallTrace) -> None:
         """Report a completed peer request, if tracing is enabled."""

@@ -5,7 +5,10 @@ members that may have rows of it. Handoff moves each partition through these sta
 
     NONE -> ENROLLING -> FILLING -> COMPLETE -> DRAINING -> NONE
 
-All transitions are made in this module. These invariants hold:
+A DRAINING partition returns to FILLING if the member owns it again, and so does a COMPLETE one whose store turns out to
+be a backup. This module decides when a transition is allowed.
+
+These invariants hold:
 
 1. Only a member changes its own entry, and it saves each change before any peer can learn of it. Every member keeps
    the whole roster in its store. Rosters are merged whole, so a member that learns of a change also learns everything

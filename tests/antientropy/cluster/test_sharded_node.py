@@ -146,6 +146,26 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
 
 
 @in_cluster
+async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_rows(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    store, backup = cluster.stores[3], MemoryRowStore()
+    backup.apply(store.scan())
+    for name in ("host_id", "roster", "closed", "fence", "repaired"):
+        backup.write_metadata(name, store.read_metadata(name) or b"")
+    await cluster.write(KEYS, deleted=True)
+    for _ in range(2):
+        await cluster.repair_all()
+    await cluster.kill(3)
+    cluster.stores[3] = backup
+    await cluster.start(3)
+    await cluster.wait_until(lambda: "stale" in cluster[3].status().blocker)
+    for key in KEYS:
+        assert await cluster[1].get(key) is None
+        with pytest.raises(ReadRejectedError):
+            await cluster[3].get(key)
+
+
+@in_cluster
 async def test_replication_factor_changes_with_a_rolling_restart(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     for factor, numbers, copies in ((2, (1, 2), 3), (2, (3,), 2), (3, (1,), 3)):
