@@ -49,11 +49,12 @@ if TYPE_CHECKING:
         WriteRejectedError,
     )
     from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-    from antientropy.membership import FixedMembership, Membership, ReplicatedRange
+    from antientropy.membership import FixedMembership, Membership, ReplicatedRange, SelectedRange
     from antientropy.metrics import RepairMetrics
     from antientropy.models import (
         FlowPreview,
         RangeSummary,
+        RepairFault,
         RepairInfo,
         RepairOptions,
         RepairState,
@@ -106,6 +107,7 @@ __all__ = [
     "RepairAdmin",
     "RepairConfig",
     "RepairError",
+    "RepairFault",
     "RepairInfo",
     "RepairMetrics",
     "RepairMode",
@@ -131,6 +133,7 @@ __all__ = [
     "RowStore",
     "SchedulerSettings",
     "ScrubResult",
+    "SelectedRange",
     "ServiceStoppedError",
     "ShardedNode",
     "StoreClosedError",
@@ -156,7 +159,7 @@ __all__ = [
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES_BY_MODULE = {
     ".admin": "RepairAdmin",
-    ".models": "FlowPreview RangeSummary RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
+    ".models": "FlowPreview RangeSummary RepairFault RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "RepairInfo RepairState",
     ".cluster.handoff": "HandoffStatus",
     ".cluster.node": "ReplicaNode",
@@ -169,7 +172,7 @@ _NAMES_BY_MODULE = {
     ".core.rows": "Changes Row RowDigests",
     ".core.schedule": "SchedulerSettings",
     ".core.tokens": "TokenRange",
-    ".membership": "FixedMembership Membership ReplicatedRange",
+    ".membership": "FixedMembership Membership ReplicatedRange SelectedRange",
     ".metrics": "RepairMetrics",
     ".replica.indexed": "Replica ReplicaSnapshot",
     ".scheduler": "RepairScheduler",

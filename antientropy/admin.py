@@ -136,9 +136,11 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 tombstone_count=replica.tombstone_count,
                 root_digest=replica.root.digest,
                 tree_depth=replica.tree_depth,
-                replication_factor=len(replica.replicas),
+                replication_factor=replica.replication_factor,
                 replicas=replica.replicas,
                 stored_bytes=replica.stored_bytes,
+                held_ratio=replica.held_ratio,
+                held_ratios=replica.held_ratios,
             )
         _raise_unreachable()
 

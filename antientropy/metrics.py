@@ -38,6 +38,14 @@ TEXTS: Final = MappingProxyType(
         "antientropy_ranges_waiting{keyspace}": "Scheduled ranges that are waiting for a replica that is down.",
         "antientropy_unrepaired_seconds_max{keyspace}": "The longest time since any scheduled range was last repaired, "
         "in seconds.",
+        "antientropy_partitions_owned{keyspace}": "Partitions that this node owns. Only sharded nodes have this and "
+        "the following metrics.",
+        "antientropy_partitions_incoming{keyspace}": "Owned partitions that are not complete on this node yet.",
+        "antientropy_partitions_outgoing{keyspace}": "Partitions that this node holds but no longer owns.",
+        "antientropy_partitions_lost{keyspace}": "Partitions of the cluster that have no replica left. Should stay at "
+        "0.",
+        "antientropy_handoff_blocked{keyspace}": "1 while the handoff of this node cannot finish or the cluster has "
+        "not been created, otherwise 0.",
     }
 )
 

@@ -136,6 +136,19 @@ class FlowPreview:
 
 
 @dataclass(frozen=True, slots=True)
+class RepairFault:
+    """A reason why replicas may still be out of sync after a repair.
+
+    Attributes:
+        reason: A human-readable description.
+        token_ranges: The affected ranges. It is empty if ``reason`` names a replica that was skipped altogether.
+    """
+
+    reason: str
+    token_ranges: tuple[TokenRange, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class RepairUpdate:
     """A progress report from a repair.
 
@@ -150,6 +163,9 @@ class RepairUpdate:
         skipped: The replicas that may still be out of sync, as a mapping from endpoint to reason. Only the last update
             of a partial or failed repair has these.
         trace: Whether the message is trace output (see ``RepairOptions.trace``).
+        faults: Everything that may have left replicas out of sync. Only the last update has this and the following.
+        unheld_ranges: The requested tokens that were not repaired because this node is not one of their replicas.
+        notes: Human-readable limitations of the result that are not faults.
     """
 
     repair_id: str
@@ -161,6 +177,9 @@ class RepairUpdate:
     previews: tuple[FlowPreview, ...] = ()
     skipped: dict[str, str] = field(default_factory=dict)
     trace: bool = False
+    faults: tuple[RepairFault, ...] = ()
+    unheld_ranges: tuple[TokenRange, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def is_last(self) -> bool:
@@ -291,6 +310,10 @@ class ReplicaDescription:
         stored_bytes: The size of the stored rows, as reported by the store.
         tree_depth: The depth of the hash tree.
         replicas: The sorted endpoints of all nodes that replicate any of this node's ranges, including this node.
+        replication_factor: The number of replicas of each of this node's ranges, or 0 if there is no common number.
+        held_ratio: The fraction of all tokens that this node holds.
+        held_ratios: The fraction of all tokens that each replica holds, by endpoint. It is empty unless this node holds
+            every token, because a node knows only its own ranges.
     """
 
     keyspace: str
@@ -299,3 +322,6 @@ class ReplicaDescription:
     stored_bytes: int
     tree_depth: int
     replicas: tuple[str, ...]
+    replication_factor: int
+    held_ratio: float
+    held_ratios: dict[str, float]

@@ -13,6 +13,7 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 import asyncio
 import time
 import uuid
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
@@ -25,7 +26,7 @@ import grpc.aio
 from antientropy.config import RepairConfig
 from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.coordinator import RepairCoordinator, RepairedCallback
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import (
     RepairRequestError,
     RepairRunningError,
@@ -35,7 +36,7 @@ from antientropy.errors import (
 from antientropy.history import RepairHistory, fetch_peer_histories, summarize_ranges
 from antientropy.limits import HISTORY_REPAIRS_MAX
 from antientropy.maintenance import Maintenance
-from antientropy.membership import Membership, SelectedRange, select_ranges
+from antientropy.membership import Membership, SelectedRange, is_covered, select_ranges
 from antientropy.metrics import RepairMetrics
 from antientropy.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
 from antientropy.participant.handlers import PeerService
@@ -222,11 +223,23 @@ class RepairService:
         tombstone_count, stored_bytes = await in_thread(
             self._executor, lambda: (store.tombstone_count, store.stored_bytes)
         )
-        all_replicas = {
-            endpoint for local_range in self._membership.ranges(keyspace) for endpoint in local_range.replicas
-        }
+        ranges = self._membership.ranges(keyspace)
+        token_counts: Counter[str] = Counter()
+        for local_range in ranges:
+            token_count = local_range.token_range.last - local_range.token_range.first + 1
+            token_counts.update(dict.fromkeys(local_range.replicas, token_count))
+        ratios = {endpoint: count / (1 << TOKEN_BITS) for endpoint, count in sorted(token_counts.items())}
+        replica_counts = {len(local_range.replicas) for local_range in ranges}
         return ReplicaDescription(
-            keyspace, root, tombstone_count, stored_bytes, replica.tree_depth, tuple(sorted(all_replicas))
+            keyspace=keyspace,
+            root=root,
+            tombstone_count=tombstone_count,
+            stored_bytes=stored_bytes,
+            tree_depth=replica.tree_depth,
+            replicas=tuple(ratios),
+            replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
+            held_ratio=ratios.get(self._membership.local_endpoint, 0.0),
+            held_ratios=ratios if is_covered(TokenRange.full(), ranges) else {},
         )
 
     async def active_repairs(self) -> list[RepairInfo]:
@@ -313,7 +326,7 @@ class RepairService:
         self._tasks[repair.context.repair_id] = task
         try:
             while (update := await progress.next_update()) is not None:
-                yield update
+                yield repair.add_findings(update) if update.is_last else update
             await asyncio.wait({task})
             if not task.cancelled():
                 task.result()

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
     from gossiper.member.jobs import Tenure
+    from gossiper.member.reports import LeaveReport
     from gossiper.member.subscriptions import Answers
 
 __all__ = [
@@ -79,6 +80,7 @@ __all__ = [
     "JoinError",
     "Leader",
     "LeaderChanged",
+    "LeaveReport",
     "LifecycleError",
     "Liveness",
     "LocalStateError",

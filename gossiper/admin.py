@@ -213,6 +213,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def Leave(self, request: admin_pb2.LeaveRequest) -> admin_pb2.LeaveResponse:  # noqa: N802
         """Leave the cluster permanently."""
         _check_timeout(request.timeout_seconds)
+        self._check_can_leave()
         status = self._get_local_view().status
         if status == Status.LEFT:
             raise LifecycleError("this node has already left the cluster")
@@ -268,8 +269,11 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
         """Permanently remove a dead node from the cluster."""
-        if self._application is not None:
+        if self._application is not None and not request.force:
             self._application.check_remove()
+        return await self._remove(request)
+
+    async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
         endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
         host_id = self._node.remove(request.host_id, order=request.order)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
@@ -278,6 +282,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802
         """Permanently remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
+        self._check_can_assassinate(endpoint)
         if self._application is not None and not request.force:
             self._application.check_remove()
         self._node.assassinate(endpoint, force=request.force, order=request.order)
@@ -324,6 +329,14 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             answers=(admin_pb2.EndpointAnswer(endpoint=peer, payload=payload) for peer, payload in sorted_answers),
             unresponsive_peers=answers.unresponsive_peers,
         )
+
+    # -- checks that a subclass can add, and that cannot be forced ---------------------------------------------------
+
+    def _check_can_leave(self) -> None:
+        """Raise LifecycleError if this node must not leave through gossip alone."""
+
+    def _check_can_assassinate(self, endpoint: str) -> None:
+        """Raise LifecycleError if ``endpoint`` must not be removed through gossip alone."""
 
     # -- node state --------------------------------------------------------------------------------------------------
 

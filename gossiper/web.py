@@ -52,6 +52,8 @@ _VIEWS_TIMEOUT_SECONDS: Final = 2.0
 _STALE_REFRESH_FACTOR: Final = 0.25
 #: The interval at which the application's repair status is refreshed.
 _REPAIRS_REFRESH_SECONDS: Final = 3.0
+#: The interval at which the partitions are refreshed. Unlike the repair status, they require no calls to peers.
+_RING_REFRESH_SECONDS: Final = 0.5
 #: The width of explanations in columns, which fits half of the screen.
 _EXPLANATION_WIDTH: Final = 76
 
@@ -65,13 +67,21 @@ class WebPage:
         member: The member whose view of the cluster is shown.
         repairs: A function that returns the repair status of the application's token ranges, such as
             ``antientropy.admin.build_repair_overview``. It may block.
+        ring: A function that returns the partitions of each member of a sharded cluster. It may block.
     """
 
-    def __init__(self, member: AsyncGossiper | Gossiper, *, repairs: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        member: AsyncGossiper | Gossiper,
+        *,
+        repairs: Callable[[], object] = lambda: None,
+        ring: Callable[[], object] = lambda: None,
+    ) -> None:
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
         self._views_cache = _BackgroundCache(self._query_views)
         self._repairs_cache = _BackgroundCache(repairs)
+        self._ring_cache = _BackgroundCache(ring)
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
@@ -153,6 +163,7 @@ class WebPage:
                     changed=bool(events),
                 ),
                 "repairs": self._repairs_cache.get_json(_REPAIRS_REFRESH_SECONDS),
+                "ring": self._ring_cache.get_json(_RING_REFRESH_SECONDS),
             }
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts

@@ -8,11 +8,11 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from random import Random
-from typing import Final, Self
+from typing import ClassVar, Final, Self
 
 import grpc.aio
 
@@ -22,6 +22,7 @@ from antientropy.core.schedule import SchedulerSettings
 from antientropy.errors import ClusterError, ConfigError
 from antientropy.membership import Membership
 from antientropy.metrics import TEXTS
+from antientropy.replica.indexed import Replica
 from antientropy.rpc.transport import PeerTransport
 from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
@@ -29,6 +30,7 @@ from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError
 from gossiper.admin import Application, GossipAdmin
 from peerkit.logs import get_logger
+from peerkit.rpc.admission import OnMalformed
 from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import OPERATOR
@@ -50,7 +52,7 @@ class ReplicaNode:
 
     Args:
         gossiper: A gossiper that has not been started.
-        store: The local rows.
+        store: The local rows, or a :class:`~antientropy.Replica` that wraps them.
         membership: The source of replica placement. Its endpoints are those of the gossipers.
         keyspace: The name of the store in ``nodetool``. It must be the same on all nodes.
         config: The repair settings. The history is kept in the gossiper's data directory unless ``data_dir`` is set.
@@ -59,6 +61,9 @@ class ReplicaNode:
             socket that only the current user can open.
         listen_web: The ``host:port`` of the status page and the metrics, or None for no listener.
         application: The hooks through which the application takes part in leaving, draining and removals.
+        on_joined: A coroutine function that runs once the gossiper has started, and before repair and the listeners
+            start. It can prepare the store with what it learns from the gossiper. If it raises, the start fails.
+        on_malformed: A function that receives the method name of each request to ``listen_admin`` that is malformed.
         transport: A replacement for the gRPC transport of repair, for tests.
         random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
@@ -87,10 +92,15 @@ class ReplicaNode:
         True
     """
 
+    _ADMIN_SERVICE_NAMES: ClassVar[tuple[str, ...]] = (
+        "gossiper.v1.GossipAdminService",
+        "antientropy.v1.RepairAdminService",
+    )
+
     def __init__(
         self,
         gossiper: AsyncGossiper,
-        store: RowStore,
+        store: RowStore | Replica,
         membership: Membership,
         *,
         keyspace: str = "default",
@@ -99,6 +109,8 @@ class ReplicaNode:
         listen_admin: str | None = None,
         listen_web: str | None = None,
         application: Application | None = None,
+        on_joined: Callable[[], Awaitable[None]] | None = None,
+        on_malformed: OnMalformed = lambda _method: None,
         transport: PeerTransport | None = None,
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
@@ -106,7 +118,7 @@ class ReplicaNode:
         if not isinstance(gossiper, AsyncGossiper):
             raise TypeError(f"gossiper must be an AsyncGossiper, got {type(gossiper).__name__}")
         self.gossiper: Final = gossiper
-        self.store: Final = store
+        self.store: Final = store.store if isinstance(store, Replica) else store
         self.keyspace: Final = keyspace
         self.repair_service: Final = RepairService(
             {keyspace: store},
@@ -128,6 +140,7 @@ class ReplicaNode:
         self.web_address: str | None = None
         self._listen_admin, self._listen_web = listen_admin, listen_web
         self._application = application
+        self._on_joined, self._on_malformed = on_joined, on_malformed
         self._clock = clock
         self._exit_stack = AsyncExitStack()
         self._stop_task: asyncio.Task[None] | None = None
@@ -153,6 +166,8 @@ class ReplicaNode:
             await self.gossiper.start()
             self._exit_stack.push_async_callback(self._stop_gossiper)
             self.gossiper.metrics.add_source(self.repair_service.metrics.samples, TEXTS)
+            if self._on_joined is not None:
+                await self._on_joined()
             await self._start_repair()
             await self.scheduler.start()
             self._exit_stack.push_async_callback(self.scheduler.stop)
@@ -187,6 +202,10 @@ class ReplicaNode:
         """Return the repair data for the status page."""
         return await build_repair_overview(self.repair_service, self.scheduler)
 
+    async def _build_ring_overview(self) -> object:
+        """Return the partitions of each member for the status page, or None if the cluster is not sharded."""
+        return None
+
     async def _start_listeners(self) -> None:
         try:
             if self._listen_admin is not None:
@@ -208,10 +227,9 @@ class ReplicaNode:
                 "listen on 127.0.0.1",
                 address,
             )
-        server = new_server(calls_max=_ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,))
+        server = new_server(calls_max=_ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,), on_malformed=self._on_malformed)
         self.register_admin(server)
-        service_names = ("gossiper.v1.GossipAdminService", "antientropy.v1.RepairAdminService")
-        add_health_and_reflection(server, self.gossiper.not_ready_reason, *service_names)
+        add_health_and_reflection(server, self.gossiper.not_ready_reason, *self._ADMIN_SERVICE_NAMES)
         bound_address = await listen(server, address, tls)
         await server.start()
         self._exit_stack.push_async_callback(stop_server, server, config.shutdown_grace_seconds)
@@ -226,7 +244,10 @@ class ReplicaNode:
         def get_overview() -> object:
             return asyncio.run_coroutine_threadsafe(self._build_overview(), loop).result()
 
-        listener = WebListener(WebPage(self.gossiper, repairs=get_overview), address)
+        def get_ring() -> object:
+            return asyncio.run_coroutine_threadsafe(self._build_ring_overview(), loop).result()
+
+        listener = WebListener(WebPage(self.gossiper, repairs=get_overview, ring=get_ring), address)
         self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
         return listener.address
 

@@ -8,10 +8,20 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Final
 
+import grpc.aio
+
+from antientropy.cluster.admin import (
+    JOINING_KEY,
+    RingAdmin,
+    ShardedGossipAdmin,
+    ShardedRepairAdmin,
+    build_ring_overview,
+)
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.node import ReplicaNode
@@ -19,7 +29,7 @@ from antientropy.cluster.ring import REMOVED_MESSAGE, Ring
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, partition_of
-from antientropy.core.roster import HOLDING_STATES, WRITABLE_STATES, PartitionState, Roster
+from antientropy.core.roster import HOLDING_STATES, WRITABLE_STATES, Member, PartitionState, Roster
 from antientropy.core.rows import Row
 from antientropy.core.schedule import SchedulerSettings
 from antientropy.errors import (
@@ -30,9 +40,10 @@ from antientropy.errors import (
     WriteRejectedError,
 )
 from antientropy.limits import REPLICAS_MAX
+from antientropy.replica.indexed import in_thread
 from antientropy.rpc.transport import PeerTransport
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, GossipError, Status
+from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport, Status
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -42,6 +53,8 @@ logger = get_logger(__name__)
 _PAUSE_INTERVALS: Final = 0.1
 #: The number of gossip intervals for which the handoff may be blocked before that is logged.
 _BLOCKED_INTERVALS_MAX: Final = 10
+#: The minimum time between two publications of the store's size, in gossip intervals.
+_LOAD_INTERVALS: Final = 10
 
 
 class ShardedNode(ReplicaNode):
@@ -84,6 +97,8 @@ class ShardedNode(ReplicaNode):
         >>> asyncio.run(main())
         True b'Paris'
     """
+
+    _ADMIN_SERVICE_NAMES = (*ReplicaNode._ADMIN_SERVICE_NAMES, "antientropy.v1.RingAdminService")  # noqa: SLF001 - the base class
 
     def __init__(
         self,
@@ -139,6 +154,9 @@ class ShardedNode(ReplicaNode):
         self._log_limiter = LogLimiter()
         self._blocked_since: float | None = None
         self._has_left = False
+        self._leave_report: LeaveReport | None = None
+        self._is_joining = False
+        self._load_due_at = 0.0
 
     # --- lifecycle ---
 
@@ -156,6 +174,7 @@ class ShardedNode(ReplicaNode):
 
     async def _start_repair(self) -> None:
         await self._ring.open(self._replication_factor)
+        self._is_joining = not self._ring.member.find_partitions(PartitionState.COMPLETE)
         await super()._start_repair()
         self._handoff.schedule_sweep()
         self._exit_stack.push_async_callback(self._stop_tasks)
@@ -199,6 +218,7 @@ class ShardedNode(ReplicaNode):
             and now - self._blocked_since > _BLOCKED_INTERVALS_MAX * self.gossiper.config.interval_seconds
         ):
             self._log_limiter.log(logger, logging.WARNING, "blocked", "handoff is blocked: %s", status.blocker)
+        await self._report(status)
         async with self._decommission_lock:
             if not (self._ring.member.is_leaving and self._handoff.status().is_idle):
                 return
@@ -206,8 +226,51 @@ class ShardedNode(ReplicaNode):
             if self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members):
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
-                await self.gossiper.leave()
+                with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
+                    self._leave_report = await self.gossiper.leave()
                 self._has_left = True
+
+    async def _report(self, status: HandoffStatus) -> None:
+        """Update the metrics of the handoff, and the gossip values that ``nodetool status`` shows."""
+        gossiper, now = self.gossiper, asyncio.get_running_loop().time()
+        gauges = {
+            "antientropy_partitions_owned": status.owned,
+            "antientropy_partitions_incoming": status.incoming,
+            "antientropy_partitions_outgoing": status.outgoing,
+            "antientropy_partitions_lost": len(self.roster.find_lost_partitions()),
+            "antientropy_handoff_blocked": int(bool(status.blocker)),
+        }
+        for name, value in gauges.items():
+            self.repair_service.metrics.set(name, value, keyspace=self.keyspace)
+        self._is_joining &= bool(status.incoming)
+        values: dict[str, str | None] = {JOINING_KEY: "true" if self._is_joining else None}
+        if now >= self._load_due_at:
+            self._load_due_at = now + _LOAD_INTERVALS * gossiper.config.interval_seconds
+            values[ApplicationState.LOAD] = str(
+                float(await in_thread(self._executors[0], lambda: self.store.stored_bytes))
+            )
+        view = gossiper.member(gossiper.endpoint)
+        if view is not None and (changes := {key: value for key, value in values.items() if view.get(key) != value}):
+            with suppress(GossipError):  # An operator may have disabled gossip.
+                await gossiper.publish(changes)
+
+    def register_admin(self, server: grpc.aio.Server) -> None:
+        """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
+
+        Args:
+            server: A server that has not been started yet, and that only operators can reach.
+        """
+        ShardedGossipAdmin(self, self._application).register(server)
+        ShardedRepairAdmin(self, self.repair_service, self.scheduler, self._clock).register(server)
+        RingAdmin(self, self._application).register(server)
+
+    async def _build_ring_overview(self) -> object:
+        return build_ring_overview(self)
+
+    @property
+    def leave_report(self) -> LeaveReport | None:
+        """The peers that did and did not confirm this node's departure, or None if it has not left."""
+        return self._leave_report
 
     @property
     def failure(self) -> str | None:
@@ -477,8 +540,25 @@ class ShardedNode(ReplicaNode):
             self._check_removal(host_id)
         if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
             self.gossiper.remove(host_id, order=order)
+        else:
+            self._check_order(self.roster.members.get(host_id, member), order)
         await self._ring.merge(Roster(removed={host_id: member.generation}))
         await self._exchange.exchange_with(self.roster.members)
+
+    def _check_order(self, member: Member, order: str) -> None:
+        """Verify the operator's order for a member that gossip has forgotten, as gossip does for the others."""
+        tls = self.gossiper.config.credentials()
+        if tls is None or tls.optional:
+            return
+        from peerkit.tls.signatures import SignatureError, verify_order  # noqa: PLC0415 - an optional dependency
+
+        try:
+            command, generation_max = verify_order(tls, order)
+        except (SignatureError, ValueError) as error:
+            raise ClusterError(f"cannot remove {member.host_id}: {error}") from None
+        action, _, prefix = command.partition(" ")
+        if action != "remove" or not member.host_id.startswith(prefix) or member.generation > generation_max:
+            raise ClusterError(f"cannot remove {member.host_id}: the operator's order {command!r} does not cover it")
 
     def _check_removal(self, host_id: str) -> None:
         roster = self.roster
@@ -521,8 +601,11 @@ class ShardedNode(ReplicaNode):
         await self._wait_until(lambda: not self.status().outgoing, timeout_seconds)
         return self.status().rows_dropped - dropped_count
 
-    async def recreate_lost_partitions(self) -> int:
+    async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int:
         """Accept the loss of the partitions whose replicas are all gone, and make them available again without rows.
+
+        Args:
+            partitions: The partitions whose loss is accepted, or None for all that are lost.
 
         Returns:
             The number of partitions that were recreated.
@@ -535,7 +618,9 @@ class ShardedNode(ReplicaNode):
         roster = self.roster
         if silent := sorted(roster.endpoints[peer] for peer in roster.members.keys() - {self._ring.host_id, *replies}):
             raise ClusterError(f"cannot recreate partitions: no reply from {', '.join(silent)}; start or remove them")
-        lost = roster.find_lost_partitions()
+        lost = [
+            partition for partition in roster.find_lost_partitions() if partitions is None or partition in partitions
+        ]
         await self._handoff.recreate(lost)
         if lost:
             logger.warning("an operator recreated %d lost partitions without their rows", len(lost))

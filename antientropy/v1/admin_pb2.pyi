@@ -77,6 +77,68 @@ REPAIR_STATE_FAILED: RepairState.ValueType  # 9
 REPAIR_STATE_CANCELLED: RepairState.ValueType  # 10
 Global___RepairState: _TypeAlias = RepairState  # noqa: Y015
 
+class _MemberState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _MemberStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MEMBER_STATE_UNSPECIFIED: _MemberState.ValueType  # 0
+    MEMBER_STATE_NORMAL: _MemberState.ValueType  # 1
+    """The member holds exactly the partitions that it owns."""
+    MEMBER_STATE_JOINING: _MemberState.ValueType  # 2
+    """The member is new, and is receiving its first partitions."""
+    MEMBER_STATE_LEAVING: _MemberState.ValueType  # 3
+    """The member is being decommissioned."""
+    MEMBER_STATE_MOVING: _MemberState.ValueType  # 4
+    """The member is receiving or handing off partitions because other members have changed."""
+
+class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper): ...
+
+MEMBER_STATE_UNSPECIFIED: MemberState.ValueType  # 0
+MEMBER_STATE_NORMAL: MemberState.ValueType  # 1
+"""The member holds exactly the partitions that it owns."""
+MEMBER_STATE_JOINING: MemberState.ValueType  # 2
+"""The member is new, and is receiving its first partitions."""
+MEMBER_STATE_LEAVING: MemberState.ValueType  # 3
+"""The member is being decommissioned."""
+MEMBER_STATE_MOVING: MemberState.ValueType  # 4
+"""The member is receiving or handing off partitions because other members have changed."""
+Global___MemberState: _TypeAlias = MemberState  # noqa: Y015
+
+class _PartitionState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PartitionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PartitionState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PARTITION_STATE_UNSPECIFIED: _PartitionState.ValueType  # 0
+    PARTITION_STATE_NONE: _PartitionState.ValueType  # 1
+    """The member has no rows of the partition."""
+    PARTITION_STATE_ENROLLING: _PartitionState.ValueType  # 2
+    """The member is announcing itself to the holders, and accepts no rows yet."""
+    PARTITION_STATE_FILLING: _PartitionState.ValueType  # 3
+    """The member accepts writes, but may lack older rows."""
+    PARTITION_STATE_COMPLETE: _PartitionState.ValueType  # 4
+    """The member accepts writes and serves reads."""
+    PARTITION_STATE_DRAINING: _PartitionState.ValueType  # 5
+    """The member is passing its rows on to the owners, and accepts no writes."""
+
+class PartitionState(_PartitionState, metaclass=_PartitionStateEnumTypeWrapper): ...
+
+PARTITION_STATE_UNSPECIFIED: PartitionState.ValueType  # 0
+PARTITION_STATE_NONE: PartitionState.ValueType  # 1
+"""The member has no rows of the partition."""
+PARTITION_STATE_ENROLLING: PartitionState.ValueType  # 2
+"""The member is announcing itself to the holders, and accepts no rows yet."""
+PARTITION_STATE_FILLING: PartitionState.ValueType  # 3
+"""The member accepts writes, but may lack older rows."""
+PARTITION_STATE_COMPLETE: PartitionState.ValueType  # 4
+"""The member accepts writes and serves reads."""
+PARTITION_STATE_DRAINING: PartitionState.ValueType  # 5
+"""The member is passing its rows on to the owners, and accepts no writes."""
+Global___PartitionState: _TypeAlias = PartitionState  # noqa: Y015
+
 @_typing.final
 class DescribeReplicaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -101,6 +163,26 @@ Global___DescribeReplicaRequest: _TypeAlias = DescribeReplicaRequest  # noqa: Y0
 class DescribeReplicaResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class HeldRatiosEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KEYSPACE_FIELD_NUMBER: _builtins.int
     ROW_COUNT_FIELD_NUMBER: _builtins.int
     TOMBSTONE_COUNT_FIELD_NUMBER: _builtins.int
@@ -109,6 +191,8 @@ class DescribeReplicaResponse(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
+    HELD_RATIO_FIELD_NUMBER: _builtins.int
+    HELD_RATIOS_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     row_count: _builtins.int
     """The number of rows in the hash tree, including tombstones."""
@@ -117,10 +201,19 @@ class DescribeReplicaResponse(_message.Message):
     """The 16-byte XOR of the digests of all rows."""
     tree_depth: _builtins.int
     replication_factor: _builtins.int
+    """The number of replicas of each range. It is 0 if this node holds no range, or if its ranges differ in that number."""
     stored_bytes: _builtins.int
+    held_ratio: _builtins.float
+    """The fraction of all tokens that this node holds."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The sorted endpoints of the nodes that share a range with this node, including this node."""
+
+    @_builtins.property
+    def held_ratios(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The fraction of all tokens that each replica holds. It is empty unless this node holds every token, because a node
+        knows only its own ranges.
+        """
 
     def __init__(
         self,
@@ -133,10 +226,12 @@ class DescribeReplicaResponse(_message.Message):
         replication_factor: _builtins.int = ...,
         replicas: _abc.Iterable[_builtins.str] | None = ...,
         stored_bytes: _builtins.int = ...,
+        held_ratio: _builtins.float = ...,
+        held_ratios: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "replicas", b"replicas", "replication_factor", b"replication_factor", "root_digest", b"root_digest", "row_count", b"row_count", "stored_bytes", b"stored_bytes", "tombstone_count", b"tombstone_count", "tree_depth", b"tree_depth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_ratio", b"held_ratio", "held_ratios", b"held_ratios", "keyspace", b"keyspace", "replicas", b"replicas", "replication_factor", b"replication_factor", "root_digest", b"root_digest", "row_count", b"row_count", "stored_bytes", b"stored_bytes", "tombstone_count", b"tombstone_count", "tree_depth", b"tree_depth"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -257,6 +352,9 @@ class RepairUpdate(_message.Message):
     PREVIEWS_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
+    UNHELD_RANGES_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     repair_id: _builtins.str
     keyspace: _builtins.str
     message: _builtins.str
@@ -282,6 +380,18 @@ class RepairUpdate(_message.Message):
         repair has these.
         """
 
+    @_builtins.property
+    def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairFault]:
+        """Everything that may have left replicas out of sync. Only the last update has this and the following fields."""
+
+    @_builtins.property
+    def unheld_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRange]:
+        """The requested tokens that were not repaired because this node is not one of their replicas."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable limitations of the result that are not faults."""
+
     def __init__(
         self,
         *,
@@ -295,14 +405,42 @@ class RepairUpdate(_message.Message):
         previews: _abc.Iterable[Global___FlowPreview] | None = ...,
         trace: _builtins.bool = ...,
         skipped: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        faults: _abc.Iterable[Global___RepairFault] | None = ...,
+        unheld_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "message", b"message", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["faults", b"faults", "keyspace", b"keyspace", "message", b"message", "notes", b"notes", "previews", b"previews", "progress", b"progress", "repair_id", b"repair_id", "rows_to_move", b"rows_to_move", "skipped", b"skipped", "state", b"state", "statistics", b"statistics", "trace", b"trace", "unheld_ranges", b"unheld_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RepairUpdate: _TypeAlias = RepairUpdate  # noqa: Y015
+
+@_typing.final
+class RepairFault(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    TOKEN_RANGES_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    @_builtins.property
+    def token_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRange]:
+        """The affected ranges. It is empty if the reason names a replica that was skipped altogether."""
+
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        token_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "token_ranges", b"token_ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairFault: _TypeAlias = RepairFault  # noqa: Y015
 
 @_typing.final
 class RepairStatistics(_message.Message):
@@ -996,3 +1134,456 @@ class ScheduledRange(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__repaired_at) -> _WhichOneofReturnType__repaired_at | None: ...
 
 Global___ScheduledRange: _TypeAlias = ScheduledRange  # noqa: Y015
+
+@_typing.final
+class DescribeRingRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The keyspace, which may be empty."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeRingRequest: _TypeAlias = DescribeRingRequest  # noqa: Y015
+
+@_typing.final
+class DescribeRingResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    HANDOFF_FIELD_NUMBER: _builtins.int
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    created: _builtins.bool
+    """Whether the cluster has been created. Until then no partition exists, and `handoff.blocker` gives the reason."""
+    replication_factor: _builtins.int
+    host_id: _builtins.str
+    """The host ID of the responding node."""
+    failure: _builtins.str
+    """The reason why the responding node has stopped working, such as its removal, or empty."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
+        """All members, including those that gossip has forgotten."""
+
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]:
+        """All partitions, in token order."""
+
+    @_builtins.property
+    def handoff(self) -> Global___Handoff:
+        """The handoff of the responding node."""
+
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        created: _builtins.bool = ...,
+        replication_factor: _builtins.int = ...,
+        members: _abc.Iterable[Global___RingMember] | None = ...,
+        partitions: _abc.Iterable[Global___Partition] | None = ...,
+        handoff: Global___Handoff | None = ...,
+        host_id: _builtins.str = ...,
+        failure: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["handoff", b"handoff"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "failure", b"failure", "handoff", b"handoff", "host_id", b"host_id", "keyspace", b"keyspace", "members", b"members", "partitions", b"partitions", "replication_factor", b"replication_factor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeRingResponse: _TypeAlias = DescribeRingResponse  # noqa: Y015
+
+@_typing.final
+class RingMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    DATACENTER_FIELD_NUMBER: _builtins.int
+    RACK_FIELD_NUMBER: _builtins.int
+    ALIVE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    OWNED_COUNT_FIELD_NUMBER: _builtins.int
+    INCOMING_COUNT_FIELD_NUMBER: _builtins.int
+    OUTGOING_COUNT_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    endpoint: _builtins.str
+    datacenter: _builtins.str
+    rack: _builtins.str
+    alive: _builtins.bool
+    state: Global___MemberState.ValueType
+    replication_factor: _builtins.int
+    """The replication factor with which the member is configured."""
+    owned_count: _builtins.int
+    """The number of partitions that the member owns."""
+    incoming_count: _builtins.int
+    """The number of those that are not complete on it yet."""
+    outgoing_count: _builtins.int
+    """The number of partitions that it holds but no longer owns."""
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        endpoint: _builtins.str = ...,
+        datacenter: _builtins.str = ...,
+        rack: _builtins.str = ...,
+        alive: _builtins.bool = ...,
+        state: Global___MemberState.ValueType = ...,
+        replication_factor: _builtins.int = ...,
+        owned_count: _builtins.int = ...,
+        incoming_count: _builtins.int = ...,
+        outgoing_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "datacenter", b"datacenter", "endpoint", b"endpoint", "host_id", b"host_id", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "rack", b"rack", "replication_factor", b"replication_factor", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RingMember: _TypeAlias = RingMember  # noqa: Y015
+
+@_typing.final
+class Partition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    TOKEN_RANGE_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    lost: _builtins.bool
+    """Whether every member that held the partition has been removed or has lost its store."""
+    @_builtins.property
+    def token_range(self) -> Global___TokenRange: ...
+    @_builtins.property
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionReplica]:
+        """The owners with the primary first, followed by the other members that still hold the partition."""
+
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        token_range: Global___TokenRange | None = ...,
+        replicas: _abc.Iterable[Global___PartitionReplica] | None = ...,
+        lost: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["token_range", b"token_range"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost", b"lost", "partition", b"partition", "replicas", b"replicas", "token_range", b"token_range"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Partition: _TypeAlias = Partition  # noqa: Y015
+
+@_typing.final
+class PartitionReplica(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ALIVE_FIELD_NUMBER: _builtins.int
+    endpoint: _builtins.str
+    owner: _builtins.bool
+    state: Global___PartitionState.ValueType
+    alive: _builtins.bool
+    def __init__(
+        self,
+        *,
+        endpoint: _builtins.str = ...,
+        owner: _builtins.bool = ...,
+        state: Global___PartitionState.ValueType = ...,
+        alive: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "endpoint", b"endpoint", "owner", b"owner", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PartitionReplica: _TypeAlias = PartitionReplica  # noqa: Y015
+
+@_typing.final
+class Handoff(_message.Message):
+    """The progress of the handoff on one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNED_COUNT_FIELD_NUMBER: _builtins.int
+    INCOMING_COUNT_FIELD_NUMBER: _builtins.int
+    OUTGOING_COUNT_FIELD_NUMBER: _builtins.int
+    ROWS_STREAMED_FIELD_NUMBER: _builtins.int
+    ROWS_DROPPED_FIELD_NUMBER: _builtins.int
+    BLOCKER_FIELD_NUMBER: _builtins.int
+    REPAIR_ID_FIELD_NUMBER: _builtins.int
+    REPAIR_RATIO_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    owned_count: _builtins.int
+    """The numbers of partitions, as in RingMember. A partition is outgoing until its rows have been dropped."""
+    incoming_count: _builtins.int
+    outgoing_count: _builtins.int
+    rows_streamed: _builtins.int
+    """The row copies that this node's handoffs have streamed, and the rows that it has dropped, since it started."""
+    rows_dropped: _builtins.int
+    blocker: _builtins.str
+    """The reason why the handoff cannot finish at present, or empty if none is known."""
+    repair_id: _builtins.str
+    """The ID of the repair that is streaming partitions, or empty if none is running."""
+    repair_ratio: _builtins.float
+    """The fraction of that repair that is done, from 0 to 1."""
+    @_builtins.property
+    def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other owners that have yet to complete one of the outgoing partitions."""
+
+    def __init__(
+        self,
+        *,
+        owned_count: _builtins.int = ...,
+        incoming_count: _builtins.int = ...,
+        outgoing_count: _builtins.int = ...,
+        rows_streamed: _builtins.int = ...,
+        rows_dropped: _builtins.int = ...,
+        blocker: _builtins.str = ...,
+        repair_id: _builtins.str = ...,
+        repair_ratio: _builtins.float = ...,
+        waits_for: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "repair_id", b"repair_id", "repair_ratio", b"repair_ratio", "rows_dropped", b"rows_dropped", "rows_streamed", b"rows_streamed", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Handoff: _TypeAlias = Handoff  # noqa: Y015
+
+@_typing.final
+class HandoffUpdate(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    HANDOFF_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    ROWS_DROPPED_FIELD_NUMBER: _builtins.int
+    INFORMED_PEERS_FIELD_NUMBER: _builtins.int
+    UNINFORMED_PEERS_FIELD_NUMBER: _builtins.int
+    endpoint: _builtins.str
+    """The endpoint of the responding node."""
+    done: _builtins.bool
+    """Whether the operation has succeeded. Only the last update has this and the following fields."""
+    rows_dropped: _builtins.int
+    """The number of rows that were dropped during the call."""
+    @_builtins.property
+    def handoff(self) -> Global___Handoff: ...
+    @_builtins.property
+    def informed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The live peers that confirmed the departure after a decommission, and those that did not confirm it in time."""
+
+    @_builtins.property
+    def uninformed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        endpoint: _builtins.str = ...,
+        handoff: Global___Handoff | None = ...,
+        done: _builtins.bool = ...,
+        rows_dropped: _builtins.int = ...,
+        informed_peers: _abc.Iterable[_builtins.str] | None = ...,
+        uninformed_peers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["handoff", b"handoff"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "endpoint", b"endpoint", "handoff", b"handoff", "informed_peers", b"informed_peers", "rows_dropped", b"rows_dropped", "uninformed_peers", b"uninformed_peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandoffUpdate: _TypeAlias = HandoffUpdate  # noqa: Y015
+
+@_typing.final
+class GetEndpointsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The keyspace, which may be empty."""
+    key: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "keyspace", b"keyspace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetEndpointsRequest: _TypeAlias = GetEndpointsRequest  # noqa: Y015
+
+@_typing.final
+class GetEndpointsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
+    created: _builtins.bool
+    """Whether the cluster has been created."""
+    @_builtins.property
+    def partition(self) -> Global___Partition: ...
+    def __init__(
+        self,
+        *,
+        token: _builtins.int = ...,
+        partition: Global___Partition | None = ...,
+        created: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "partition", b"partition", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetEndpointsResponse: _TypeAlias = GetEndpointsResponse  # noqa: Y015
+
+@_typing.final
+class DecommissionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORCE_FIELD_NUMBER: _builtins.int
+    force: _builtins.bool
+    """Leave even if fewer nodes than the replication factor remain, or the application objects. The rows are still
+    handed off.
+    """
+    def __init__(
+        self,
+        *,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DecommissionRequest: _TypeAlias = DecommissionRequest  # noqa: Y015
+
+@_typing.final
+class CancelDecommissionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelDecommissionRequest: _TypeAlias = CancelDecommissionRequest  # noqa: Y015
+
+@_typing.final
+class CancelDecommissionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    endpoint: _builtins.str
+    changed: _builtins.bool
+    """Whether a decommission was in progress."""
+    def __init__(
+        self,
+        *,
+        endpoint: _builtins.str = ...,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "endpoint", b"endpoint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelDecommissionResponse: _TypeAlias = CancelDecommissionResponse  # noqa: Y015
+
+@_typing.final
+class CleanupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    """The keyspace, which may be empty."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CleanupRequest: _TypeAlias = CleanupRequest  # noqa: Y015
+
+@_typing.final
+class RecreatePartitionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partitions whose loss the operator has accepted. Those that are not lost are left alone."""
+
+    def __init__(
+        self,
+        *,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partitions", b"partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecreatePartitionsRequest: _TypeAlias = RecreatePartitionsRequest  # noqa: Y015
+
+@_typing.final
+class RecreatePartitionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECREATED_COUNT_FIELD_NUMBER: _builtins.int
+    LOST_COUNT_FIELD_NUMBER: _builtins.int
+    recreated_count: _builtins.int
+    lost_count: _builtins.int
+    """The number of partitions that are still lost."""
+    def __init__(
+        self,
+        *,
+        recreated_count: _builtins.int = ...,
+        lost_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lost_count", b"lost_count", "recreated_count", b"recreated_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecreatePartitionsResponse: _TypeAlias = RecreatePartitionsResponse  # noqa: Y015

@@ -493,3 +493,300 @@ class RepairAdminService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class RingAdminServiceStub(object):
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.DescribeRing = channel.unary_unary(
+                '/antientropy.v1.RingAdminService/DescribeRing',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.DescribeRingRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribeRingResponse.FromString,
+                _registered_method=True)
+        self.GetEndpoints = channel.unary_unary(
+                '/antientropy.v1.RingAdminService/GetEndpoints',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.GetEndpointsRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.GetEndpointsResponse.FromString,
+                _registered_method=True)
+        self.Decommission = channel.unary_stream(
+                '/antientropy.v1.RingAdminService/Decommission',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.DecommissionRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.FromString,
+                _registered_method=True)
+        self.CancelDecommission = channel.unary_unary(
+                '/antientropy.v1.RingAdminService/CancelDecommission',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.CancelDecommissionRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.CancelDecommissionResponse.FromString,
+                _registered_method=True)
+        self.Cleanup = channel.unary_stream(
+                '/antientropy.v1.RingAdminService/Cleanup',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.CleanupRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.FromString,
+                _registered_method=True)
+        self.RecreatePartitions = channel.unary_unary(
+                '/antientropy.v1.RingAdminService/RecreatePartitions',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.FromString,
+                _registered_method=True)
+
+
+class RingAdminServiceServicer(object):
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove.
+    """
+
+    def DescribeRing(self, request, context):
+        """Returns this node's view of the members and partitions, and the progress of its own handoff.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetEndpoints(self, request, context):
+        """Returns the replicas of a key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Decommission(self, request, context):
+        """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
+        again follows it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelDecommission(self, request, context):
+        """Stops a decommission. The node takes its partitions back.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Cleanup(self, request, context):
+        """Waits until this node has handed off and dropped every partition that it does not own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecreatePartitions(self, request, context):
+        """Accepts the loss of partitions that have no replica left, and makes them available again without rows.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RingAdminServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'DescribeRing': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeRing,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.DescribeRingRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.DescribeRingResponse.SerializeToString,
+            ),
+            'GetEndpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetEndpoints,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.GetEndpointsRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.GetEndpointsResponse.SerializeToString,
+            ),
+            'Decommission': grpc.unary_stream_rpc_method_handler(
+                    servicer.Decommission,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.DecommissionRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.SerializeToString,
+            ),
+            'CancelDecommission': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelDecommission,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.CancelDecommissionRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.CancelDecommissionResponse.SerializeToString,
+            ),
+            'Cleanup': grpc.unary_stream_rpc_method_handler(
+                    servicer.Cleanup,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.CleanupRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.SerializeToString,
+            ),
+            'RecreatePartitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecreatePartitions,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'antientropy.v1.RingAdminService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('antientropy.v1.RingAdminService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class RingAdminService(object):
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove.
+    """
+
+    @staticmethod
+    def DescribeRing(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/DescribeRing',
+            antientropy_dot_v1_dot_admin__pb2.DescribeRingRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.DescribeRingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetEndpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/GetEndpoints',
+            antientropy_dot_v1_dot_admin__pb2.GetEndpointsRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.GetEndpointsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Decommission(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/Decommission',
+            antientropy_dot_v1_dot_admin__pb2.DecommissionRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelDecommission(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/CancelDecommission',
+            antientropy_dot_v1_dot_admin__pb2.CancelDecommissionRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.CancelDecommissionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Cleanup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/Cleanup',
+            antientropy_dot_v1_dot_admin__pb2.CleanupRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.HandoffUpdate.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecreatePartitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/RecreatePartitions',
+            antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

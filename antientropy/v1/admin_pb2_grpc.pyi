@@ -168,3 +168,100 @@ class RepairAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Pauses or resumes scheduled repairs. A restart of the node also ends a pause."""
 
 def add_RepairAdminServiceServicer_to_server(servicer: RepairAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class RingAdminServiceStub:
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RingAdminServiceAsyncStub: ...
+    DescribeRing: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeRingRequest, _admin_pb2.DescribeRingResponse]
+    """Returns this node's view of the members and partitions, and the progress of its own handoff."""
+    GetEndpoints: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetEndpointsRequest, _admin_pb2.GetEndpointsResponse]
+    """Returns the replicas of a key."""
+    Decommission: _grpc.UnaryStreamMultiCallable[_admin_pb2.DecommissionRequest, _admin_pb2.HandoffUpdate]
+    """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
+    again follows it.
+    """
+    CancelDecommission: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelDecommissionRequest, _admin_pb2.CancelDecommissionResponse]
+    """Stops a decommission. The node takes its partitions back."""
+    Cleanup: _grpc.UnaryStreamMultiCallable[_admin_pb2.CleanupRequest, _admin_pb2.HandoffUpdate]
+    """Waits until this node has handed off and dropped every partition that it does not own."""
+    RecreatePartitions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]
+    """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+
+@_typing.type_check_only
+class RingAdminServiceAsyncStub(RingAdminServiceStub):
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    DescribeRing: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeRingRequest, _admin_pb2.DescribeRingResponse]  # type: ignore[assignment]
+    """Returns this node's view of the members and partitions, and the progress of its own handoff."""
+    GetEndpoints: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetEndpointsRequest, _admin_pb2.GetEndpointsResponse]  # type: ignore[assignment]
+    """Returns the replicas of a key."""
+    Decommission: _aio.UnaryStreamMultiCallable[_admin_pb2.DecommissionRequest, _admin_pb2.HandoffUpdate]  # type: ignore[assignment]
+    """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
+    again follows it.
+    """
+    CancelDecommission: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelDecommissionRequest, _admin_pb2.CancelDecommissionResponse]  # type: ignore[assignment]
+    """Stops a decommission. The node takes its partitions back."""
+    Cleanup: _aio.UnaryStreamMultiCallable[_admin_pb2.CleanupRequest, _admin_pb2.HandoffUpdate]  # type: ignore[assignment]
+    """Waits until this node has handed off and dropped every partition that it does not own."""
+    RecreatePartitions: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]  # type: ignore[assignment]
+    """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+
+class RingAdminServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
+
+    @_abc_1.abstractmethod
+    def DescribeRing(
+        self,
+        request: _admin_pb2.DescribeRingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DescribeRingResponse, _abc.Awaitable[_admin_pb2.DescribeRingResponse]]:
+        """Returns this node's view of the members and partitions, and the progress of its own handoff."""
+
+    @_abc_1.abstractmethod
+    def GetEndpoints(
+        self,
+        request: _admin_pb2.GetEndpointsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetEndpointsResponse, _abc.Awaitable[_admin_pb2.GetEndpointsResponse]]:
+        """Returns the replicas of a key."""
+
+    @_abc_1.abstractmethod
+    def Decommission(
+        self,
+        request: _admin_pb2.DecommissionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_admin_pb2.HandoffUpdate], _abc.AsyncIterator[_admin_pb2.HandoffUpdate]]:
+        """Hands off all partitions and leaves the cluster. The decommission continues if the call is cancelled, and calling
+        again follows it.
+        """
+
+    @_abc_1.abstractmethod
+    def CancelDecommission(
+        self,
+        request: _admin_pb2.CancelDecommissionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CancelDecommissionResponse, _abc.Awaitable[_admin_pb2.CancelDecommissionResponse]]:
+        """Stops a decommission. The node takes its partitions back."""
+
+    @_abc_1.abstractmethod
+    def Cleanup(
+        self,
+        request: _admin_pb2.CleanupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_admin_pb2.HandoffUpdate], _abc.AsyncIterator[_admin_pb2.HandoffUpdate]]:
+        """Waits until this node has handed off and dropped every partition that it does not own."""
+
+    @_abc_1.abstractmethod
+    def RecreatePartitions(
+        self,
+        request: _admin_pb2.RecreatePartitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RecreatePartitionsResponse, _abc.Awaitable[_admin_pb2.RecreatePartitionsResponse]]:
+        """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+
+def add_RingAdminServiceServicer_to_server(servicer: RingAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

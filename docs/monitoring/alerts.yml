@@ -40,6 +40,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} met a defect in gossiper"
           description: "It goes on. Please report the traceback in its log."
+  - name: sharding
+    rules:
+      - alert: HandoffIsBlocked
+        expr: antientropy_handoff_blocked > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The handoff of {{ $labels.instance }} cannot finish"
+          description: "nodetool netstats on that node shows what it is waiting for."
+      - alert: PartitionsAreLost
+        expr: max(antientropy_partitions_lost) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions have no replica left"
+          description: "Restore a store that has them, or accept the loss with nodetool recreate."
   - name: kvstore
     rules:
       - alert: RepairIsLate

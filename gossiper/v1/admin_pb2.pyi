@@ -571,19 +571,23 @@ class RemoveRequest(_message.Message):
 
     HOST_ID_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     host_id: _builtins.str
     """The UUID that the node publishes as HOST_ID."""
     order: _builtins.str
     """Required with TLS: "remove HOST_ID UNTIL", signed by an operator. See peerkit/tls/signatures.py."""
+    force: _builtins.bool
+    """Remove the node even if the application reports that this is unsafe. A node that is alive is never removed."""
     def __init__(
         self,
         *,
         host_id: _builtins.str = ...,
         order: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "order", b"order"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "host_id", b"host_id", "order", b"order"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,16 +5,18 @@
 
 from __future__ import annotations
 
+import queue
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NoReturn, Protocol, Self
+from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 
 import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
-from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub
+from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub, RingAdminServiceStub
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
@@ -31,17 +33,22 @@ _CONNECT_FAILURE_PHRASES: Final = ("failed to connect to all addresses", "DNS re
 SIGNATURE_LIFETIME_SECONDS: Final = 60
 #: Phrases in gRPC's error details that indicate a connection lost during a call.
 _CONNECTION_LOST_PHRASES: Final = ("Socket closed", "Connection reset", "Stream removed")
+#: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
+_QUEUED_UPDATES_MAX: Final = 1024
+_RING_SERVICE: Final = "partitions"
+
+_UpdateT_co = TypeVar("_UpdateT_co", covariant=True)
 
 
-class UpdateStream(Protocol):
-    """The cancelable stream of updates from a repair in progress."""
+class UpdateStream(Protocol[_UpdateT_co]):
+    """The cancelable stream of updates from a repair or a handoff in progress."""
 
-    def __iter__(self) -> Iterator[repair_pb2.RepairUpdate]:
+    def __iter__(self) -> Iterator[_UpdateT_co]:
         """Yield updates as they arrive. Raise ``grpc.RpcError`` if the call fails."""
         ...
 
     def cancel(self) -> bool:
-        """Cancel the repair."""
+        """Cancel the call."""
         ...
 
 
@@ -68,6 +75,7 @@ class NodeClient:
                 raise NodetoolError(str(error), ExitStatus.USAGE) from None
         self._gossip = GossipAdminServiceStub(self._channel)
         self._repair = RepairAdminServiceStub(self._channel)
+        self._ring = RingAdminServiceStub(self._channel)
 
     def __enter__(self) -> Self:
         return self
@@ -110,8 +118,79 @@ class NodeClient:
         """Call a ``RepairAdminService`` method. ``service`` names the feature in the error if it is unsupported."""
         return self._call(service, method, 0.0, fields)
 
+    def call_ring(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
+        """Call a ``RingAdminService`` method, which only the nodes of a sharded cluster have."""
+        return self._call(_RING_SERVICE, method, wait_seconds, fields)
+
+    def describe_ring(self, keyspace: str = "") -> repair_pb2.DescribeRingResponse | None:
+        """Return the node's view of the partitions, or None if its cluster is not sharded."""
+        try:
+            return self._ring.DescribeRing(
+                repair_pb2.DescribeRingRequest(keyspace=keyspace), timeout=self.timeout_seconds
+            )
+        except grpc.RpcError as error:
+            if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                return None
+            self.raise_call_error(error, _RING_SERVICE)
+
+    def follow_handoff(
+        self, method: str, timeout_seconds: float, **fields: Any
+    ) -> Generator[repair_pb2.HandoffUpdate, None, None]:
+        """Call ``Decommission`` or ``Cleanup``.
+
+        Yields:
+            The updates of the handoff.
+
+        Raises:
+            TimeoutError: The operation did not finish within ``timeout_seconds``.
+        """
+        stream = getattr(self._ring, method)(getattr(repair_pb2, f"{method}Request")(**fields), timeout=timeout_seconds)
+        try:
+            yield from self.read_updates(stream)
+        except grpc.RpcError as error:
+            if isinstance(error, grpc.Call) and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise TimeoutError from None
+            self.raise_call_error(error, _RING_SERVICE)
+        finally:
+            stream.cancel()
+
+    def read_updates(self, stream: UpdateStream[_UpdateT_co]) -> Iterator[_UpdateT_co]:
+        """Read a stream in a background thread, so that the caller can handle Ctrl-C and detect a node that hangs.
+
+        Yields:
+            The updates. An error of the stream is raised unchanged.
+
+        Raises:
+            UnreachableError: The node has stopped responding.
+        """
+        update_queue: queue.Queue[_UpdateT_co | Exception | None] = queue.Queue(_QUEUED_UPDATES_MAX)
+
+        def read_stream() -> None:
+            try:
+                for update in stream:
+                    update_queue.put(update)
+                update_queue.put(None)
+            except Exception as error:  # noqa: BLE001 - re-raised in the main thread
+                update_queue.put(error)
+
+        threading.Thread(target=read_stream, name="updates", daemon=True).start()
+        while True:
+            try:
+                update = update_queue.get(timeout=self.timeout_seconds)
+            except queue.Empty:
+                # Validating a large replica can take a long time without updates, so check whether the node responds.
+                if self.is_responsive():
+                    continue
+                raise UnreachableError(f"{self.address} stopped responding") from None
+            if update is None:
+                return
+            if isinstance(update, Exception):
+                raise update
+            yield update
+
     def _call(self, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
-        stub, messages = (self._gossip, gossip_pb2) if "gossip" in service else (self._repair, repair_pb2)
+        repair_stub = self._ring if service == _RING_SERVICE else self._repair
+        stub, messages = (self._gossip, gossip_pb2) if "gossip" in service else (repair_stub, repair_pb2)
         request = getattr(messages, f"{method}Request")(**fields)
         try:
             return getattr(stub, method)(request, timeout=self.timeout_seconds + wait_seconds)
@@ -145,7 +224,7 @@ class NodeClient:
 
     def start_repair(
         self, timeout_seconds: float, *, mode: str, token_range: tuple[int, int] | None, **fields: Any
-    ) -> UpdateStream:
+    ) -> UpdateStream[repair_pb2.RepairUpdate]:
         """Start a repair that this node coordinates.
 
         Args:
@@ -216,8 +295,11 @@ class NodeClient:
             code, details = error.code(), to_single_line(error.details() or details)
         node = self.address
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            is_wrong_port = service == "gossip" or (service == "repair" and not self._has_gossip_service())
-            hint = "; specify its admin port with -p" if is_wrong_port else ""
+            is_wrong_port = service == "gossip" or (
+                service in {"repair", _RING_SERVICE} and not self._has_gossip_service()
+            )
+            hint = ", because it is not a node of a sharded cluster" if service == _RING_SERVICE else ""
+            hint = "; specify its admin port with -p" if is_wrong_port else hint
             raise UnsupportedServiceError(f"the node at {node} does not support {service}{hint}") from None
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             message = f"no response from {node} within {self.timeout_seconds:g} s (see --timeout)"

@@ -11,16 +11,19 @@ from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     AddressFormatter,
 )
+from gossiper_tools.nodetool.ring import ring_state_to_json
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
+    from antientropy.v1.admin_pb2 import DescribeReplicaResponse, DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse
 
 
-def cluster_to_json(view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse]) -> dict[str, Any]:
+def cluster_to_json(
+    view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse], ring: DescribeRingResponse | None = None
+) -> dict[str, Any]:
     """Return the JSON output of ``describecluster``."""
-    members = list_members(view)
+    members = list_members(view, ring)
     schemas: dict[str, list[str]] = {}
     releases: dict[str, list[str]] = {}
     for member in members:
@@ -51,11 +54,12 @@ def cluster_to_json(view: GetClusterViewResponse, replicas: Sequence[DescribeRep
         "keyspaces": [
             {
                 "keyspace": replica.keyspace,
-                "replication_factor": replica.replication_factor,
+                "replication_factor": replica.replication_factor or None,
                 "replicas": list(replica.replicas),
             }
             for replica in replicas
         ],
+        **({} if ring is None else ring_state_to_json(ring)),
     }
 
 
@@ -80,9 +84,11 @@ def format_describecluster(content: Mapping[str, Any], addresses: AddressFormatt
     if content["keyspaces"]:
         lines.append("Keyspaces:")
     lines += [
-        f"\t{escape_unprintable(keyspace['keyspace'])} -> Replication factor: {keyspace['replication_factor']}"
+        f"\t{escape_unprintable(keyspace['keyspace'])} -> Replication factor: "
+        f"{keyspace['replication_factor'] or 'unknown'}"
         for keyspace in content["keyspaces"]
     ]
+    lines += [f"\nNote: {warning}" for warning in content.get("warnings", ())]
     return "\n".join(lines).rstrip("\n")
 
 
@@ -95,6 +101,7 @@ def describecluster(options: Options) -> None:
     with connect(options) as node:
         view = node.query("GetClusterView")
         replicas = node.describe_replicas()
-    content = cluster_to_json(view, replicas)
-    addresses = options.create_address_formatter(endpoint.endpoint for endpoint in view.endpoints)
+        ring = node.describe_ring()
+    content = cluster_to_json(view, replicas, ring)
+    addresses = options.create_address_formatter(member.endpoint for member in list_members(view, ring))
     options.show(content, format_describecluster(content, addresses))

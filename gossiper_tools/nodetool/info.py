@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from gossiper_tools.nodetool.members import Member
+from gossiper_tools.nodetool.members import Member, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     AddressFormatter,
@@ -20,10 +20,11 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
 )
 from gossiper_tools.nodetool.repair_report import format_age
+from gossiper_tools.nodetool.ring import format_partition_counts, partition_counts_to_json
 from peerkit.logs import escape_unprintable, format_rfc3339
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse, SummarizeRepairsResponse
+    from antientropy.v1.admin_pb2 import DescribeReplicaResponse, DescribeRingResponse, SummarizeRepairsResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetFailureDetectorResponse, GetNodeInfoResponse, PhiView
 
 #: The ``PhiView.detector`` of an endpoint that the node leaves to its monitors.
@@ -40,11 +41,12 @@ _BOOTSTRAP_STATES: Final = {
 }
 
 
-def _find_local_member(view: GetClusterViewResponse) -> Member | None:
+def _find_local_member(view: GetClusterViewResponse, ring: DescribeRingResponse | None) -> Member | None:
     """Return the member that represents the queried node, or None if the view does not contain it."""
     for endpoint in view.endpoints:
         if endpoint.endpoint == view.local_endpoint:
-            return Member.from_view(endpoint)
+            members = (member for member in list_members(view, ring) if member.endpoint == view.local_endpoint)
+            return next(members, Member.from_view(endpoint))
     return None
 
 
@@ -127,7 +129,10 @@ def format_info(
         format_field("Data Center", escape_unprintable(info.datacenter)),
         format_field("Rack", escape_unprintable(info.rack)),
     ]
-    if not tokens:
+    ring_member = None if local_member is None else local_member.ring_member
+    if ring_member is not None:
+        lines.append(format_field("Partitions", format_partition_counts(ring_member)))
+    elif not tokens:
         lines.append(format_field("Token", "(node is not joined to the cluster)"))
     elif show_tokens:
         lines += [format_field("Token", escape_unprintable(token)) for token in tokens]
@@ -136,6 +141,8 @@ def format_info(
     else:
         lines.append(format_field("Token", f"(invoke with -T/--tokens to see all {len(tokens)} tokens)"))
     status = "" if local_member is None else local_member.status
+    if local_member is not None and ring_member is not None and local_member.state[1] == "joining":
+        status = "BOOT"
     lines += [
         format_field("Bootstrap state", _BOOTSTRAP_STATES.get(status, "NEEDS_BOOTSTRAP")),
         format_field("Endpoint", escape_unprintable(info.endpoint)),
@@ -168,6 +175,7 @@ def info_to_json(
         "generation_time": format_rfc3339(info.generation),
         "memory_resident_bytes": int(info.memory_resident_bytes),
         "tokens": [] if local_member is None else local_member.tokens,
+        **(partition_counts_to_json(local_member.ring_member) if local_member and local_member.ring_member else {}),
         "counters": {counter.name: counter.value for counter in info.counters},
         **(replica_summaries[0].to_json() if len(replica_summaries) == 1 else {}),
         "keyspaces": [{"keyspace": summary.keyspace, **summary.to_json()} for summary in replica_summaries],
@@ -181,7 +189,7 @@ def info(options: Options, *, show_tokens: bool, show_counters: bool) -> None:
     """Show the node's identity, load and uptime."""
     with connect(options) as node:
         node_info = node.query("GetNodeInfo")
-        local_member = _find_local_member(node.query("GetClusterView"))
+        local_member = _find_local_member(node.query("GetClusterView"), node.describe_ring())
         replicas = node.describe_replicas()
         summaries = node.try_summarize_repairs() if replicas else None
     replica_summaries = [ReplicaSummary.from_responses(replica, summaries) for replica in replicas]
@@ -245,7 +253,8 @@ def format_replica(replica: DescribeReplicaResponse, addresses: AddressFormatter
         ("Root hash", replica.root_digest.hex()),
         ("Tree depth", replica.tree_depth),
         ("Stored", format_bytes(replica.stored_bytes)),
-        ("Replication factor", replica.replication_factor),
+        ("Replication factor", replica.replication_factor or "unknown"),
+        ("Tokens held", f"{replica.held_ratio:.1%}"),
         ("Replicas", ", ".join(map(addresses.format, replica.replicas))),
     )
     return "\n".join(format_field(label, value) for label, value in rows)
@@ -256,13 +265,15 @@ def format_replica(replica: DescribeReplicaResponse, addresses: AddressFormatter
 def replicas(options: Options, keyspace: str) -> None:
     """Show the node's row counts and root hash.
 
-    Replicas with the same root hash hold the same rows.
+    Replicas with the same root hash hold the same rows. The hashes of nodes that hold different ranges always differ,
+    so use 'nodetool repair --validate' for those.
     """
     with connect(options) as node:
         replica = node.call_repair("DescribeReplica", keyspace=keyspace)
     content = {
         **message_to_dict(replica),
         "live_row_count": replica.row_count - replica.tombstone_count,
+        "replication_factor": replica.replication_factor or None,
         "root_digest": replica.root_digest.hex(),
     }
     options.show(content, format_replica(replica, options.create_address_formatter(replica.replicas)))

@@ -16,6 +16,7 @@ from gossiper_tools.nodetool import (
     netstats,
     repair,
     repair_admin,
+    ring,
     status,
     topology,
     user_events,
@@ -30,7 +31,7 @@ Exit status:
   1    the operation failed
   2    invalid usage, or an unknown name or ID
   3    replicas differ (repair --preview or --validate with --exit-code)
-  4    partial success: some replicas or nodes were not reached
+  4    partial success: some replicas, nodes or tokens were skipped
   5    the node is unreachable, unresponsive or not ready
   130  interrupted
   141  the output pipe was closed
@@ -48,7 +49,7 @@ Examples:
 
 
 #: Commands that take a node out of service, and are therefore never suggested as the correction of a typo.
-_DISRUPTIVE_COMMANDS: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate")
+_DISRUPTIVE_COMMANDS: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate", "recreate")
 
 
 @click.group(
@@ -83,6 +84,8 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 
 for _command in (
     status.status,
+    ring.ring,
+    ring.getendpoints,
     why.why,
     describecluster.describecluster,
     gossipinfo.gossipinfo,
@@ -101,6 +104,8 @@ for _command in (
     user_events.event,
     user_events.query,
     topology.decommission,
+    topology.cleanup,
+    topology.recreate,
     topology.drain,
     topology.removenode,
     topology.assassinate,

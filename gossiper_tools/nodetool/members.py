@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from gossiper_tools.nodetool.render import LIVENESS_LABELS, address_sort_key
+from gossiper_tools.nodetool.render import LIVENESS_LABELS, address_sort_key, get_enum_name
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import DescribeReplicaResponse
+    from antientropy.v1.admin_pb2 import DescribeReplicaResponse, DescribeRingResponse, RingMember
     from gossiper.v1.admin_pb2 import EndpointView, GetClusterViewResponse
 
 _STATE_LABELS: Final = {
@@ -34,6 +34,8 @@ class Member:
 
     view: EndpointView
     values: Mapping[str, str]
+    ring_member: RingMember | None = None
+    """The member's entry in the ring of a sharded cluster, if it has one."""
 
     @classmethod
     def from_view(cls, view: EndpointView) -> Member:
@@ -60,6 +62,11 @@ class Member:
     @property
     def state(self) -> tuple[str, str]:
         """The state as a letter and a word: normal, leaving, joining, moving, or unknown if STATUS is missing."""
+        if self.ring_member is not None and (state := get_enum_name(self.ring_member, "state")) not in {
+            None,
+            "unknown",
+        }:
+            return str(state)[0].upper(), str(state)
         return _STATE_LABELS.get(self.status, ("?", "unknown"))
 
     @property
@@ -107,22 +114,36 @@ class Member:
         return None if self.serving else self.values["HEALTH"].partition(",")[2] or None
 
 
-def list_members(view: GetClusterViewResponse) -> list[Member]:
-    """Return the current members of the cluster, sorted by address. Endpoints that have left are excluded."""
-    members = [Member.from_view(endpoint) for endpoint in view.endpoints]
-    return sorted(
-        (member for member in members if member.status not in _DEPARTED_STATUSES),
-        key=lambda member: address_sort_key(member.endpoint),
-    )
+def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None = None) -> list[Member]:
+    """Return the current members of the cluster, sorted by address. Endpoints that have left are excluded.
 
-
-def compute_ownership(replica: DescribeReplicaResponse | None, members: Sequence[Member]) -> dict[str, float] | None:
-    """Return the fraction of all rows that each endpoint holds, or None if the queried node has no replica.
-
-    Only endpoints with tokens hold rows. An endpoint without tokens, such as a standalone gossiper, holds none.
+    A member of ``ring`` that gossip has forgotten is included as down, because it still owns partitions.
     """
-    if replica is None or replica.replication_factor == 0:
-        return None
-    token_owners = {member.endpoint for member in members if member.tokens} or {member.endpoint for member in members}
-    owned_fraction = min(1.0, replica.replication_factor / max(1, len(token_owners)))
-    return {member.endpoint: owned_fraction if member.endpoint in token_owners else 0.0 for member in members}
+    members = [member for member in map(Member.from_view, view.endpoints) if member.status not in _DEPARTED_STATUSES]
+    entries = {} if ring is None else {(entry.endpoint, entry.host_id): entry for entry in ring.members}
+    members = [
+        replace(member, ring_member=entries.pop((member.endpoint, member.host_id or ""), None)) for member in members
+    ]
+    # Gossip may know nothing about a member but its address.
+    unmatched_endpoints = {endpoint for endpoint, _host_id in entries}
+    members = [member for member in members if member.host_id or member.endpoint not in unmatched_endpoints]
+    members += map(_build_forgotten_member, entries.values())
+    return sorted(members, key=lambda member: address_sort_key(member.endpoint))
+
+
+def _build_forgotten_member(entry: RingMember) -> Member:
+    from gossiper.v1 import admin_pb2  # noqa: PLC0415 - importing protobuf would slow down `--help`
+
+    liveness = admin_pb2.LIVENESS_ALIVE if entry.alive else admin_pb2.LIVENESS_DOWN
+    view = admin_pb2.EndpointView(endpoint=entry.endpoint, liveness=liveness, evidence_age_seconds=-1)
+    return Member(view, {"HOST_ID": entry.host_id, "DC": entry.datacenter, "RACK": entry.rack}, entry)
+
+
+def compute_ownership(replica: DescribeReplicaResponse, view: GetClusterViewResponse) -> dict[str, float]:
+    """Return the fraction of all tokens that each endpoint of an unsharded cluster holds, as far as that is known.
+
+    A node knows the shares of the others only if it holds every token, and if repair and gossip use the same addresses.
+    """
+    if view.local_endpoint not in replica.held_ratios:
+        return {view.local_endpoint: replica.held_ratio}
+    return {endpoint.endpoint: replica.held_ratios.get(endpoint.endpoint, 0.0) for endpoint in view.endpoints}

@@ -1,7 +1,6 @@
-"""The ``netstats`` command, which shows gossip traffic by message kind and encoding (compact or plain).
+"""The ``netstats`` command, which shows the handoff, and gossip traffic by message kind and encoding.
 
-Cassandra's command of the same name shows streams and message pools instead. All counts are cumulative since the
-node's process started.
+All counts are cumulative since the node's process started.
 """
 
 from __future__ import annotations
@@ -10,11 +9,15 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
+import click
+
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import format_bytes, format_field, format_table
+from gossiper_tools.nodetool.render import format_bytes, format_field, format_table, get_enum_name
+from gossiper_tools.nodetool.ring import format_handoff, handoff_to_json
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
+    from antientropy.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetNodeInfoResponse
 
 _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
@@ -78,12 +81,16 @@ def _parse_series(text: str) -> tuple[str, dict[str, str]]:
     return (match[1], dict(_LABEL_PATTERN.findall(match[2] or ""))) if match else (text, {})
 
 
-def format_netstats(info: GetNodeInfoResponse) -> str:
+def format_netstats(info: GetNodeInfoResponse, ring: DescribeRingResponse | None = None) -> str:
     """Format the statistics as a table of exchanges and a table of messages."""
     statistics = NetworkStatistics(info)
-    lines = [f"Mode: {escape_unprintable(info.status) or 'STARTING'}"]
+    entries = () if ring is None else [entry for entry in ring.members if entry.host_id == ring.host_id]
+    mode = str(get_enum_name(entries[0], "state")).upper() if entries and info.gossip_active else info.status
+    lines = [f"Mode: {escape_unprintable(mode) or 'STARTING'}"]
     if not info.gossip_active:
         lines.append("Gossip is not running.")
+    if ring is not None:
+        lines += ["", *format_handoff(ring)]
     rows = [("Exchanges", "Count", "Share")]
     rows += [_format_exchange_row(kind, count, statistics) for kind, count in statistics.exchanges.items()]
     rows.append(_format_exchange_row("fell back", statistics.fallback_count, statistics))
@@ -144,12 +151,26 @@ def _reasons_to_json(counts: dict[str, int]) -> list[dict[str, Any]]:
     return [{"reason": reason, "count": count} for reason, count in counts.items()]
 
 
-@node_command("nodetool netstats", "nodetool netstats --output json | jq .fell_back_ratio")
-def netstats(options: Options) -> None:
-    """Show gossip traffic in messages and bytes.
+@node_command(
+    "nodetool netstats",
+    "nodetool netstats --watch",
+    "nodetool netstats --output json | jq .handoff.blocker",
+)
+@click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C. In a pipe, print each change.")
+def netstats(options: Options, *, watch: bool) -> None:
+    """Show the progress of a handoff, and gossip traffic.
 
-    Sizes are measured before compression, and exclude gRPC and TCP overhead.
+    Only the nodes of a sharded cluster hand off partitions. Message sizes are measured before compression, and exclude
+    gRPC and TCP overhead.
     """
-    with connect(options) as node:
-        info = node.query("GetNodeInfo")
-    options.show(netstats_to_json(info), format_netstats(info))
+
+    def poll() -> tuple[dict[str, Any], str]:
+        with connect(options) as node:
+            info, ring = node.query("GetNodeInfo"), node.describe_ring()
+        handoff = {} if ring is None else {"handoff": handoff_to_json(ring)}
+        return netstats_to_json(info) | handoff, format_netstats(info, ring)
+
+    if watch:
+        options.watch(poll)
+    else:
+        options.show(*poll())

@@ -1,20 +1,10 @@
-"""The ``repair`` command, which makes a node compare its replica with the others and stream the rows that differ.
-
-Progress is shown as timestamped lines and, on a terminal, as a progress bar. A background thread reads the updates, so
-that the main thread can handle Ctrl-C and detect a node that has stopped responding.
-"""
+"""The ``repair`` command, which makes a node compare its replica with the others and stream the rows that differ."""
 
 from __future__ import annotations
 
-import os
-import queue
-import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, TextIO
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -26,7 +16,8 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import format_bytes, should_use_color, to_single_line
+from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
+from gossiper_tools.nodetool.render import format_bytes, to_single_line
 from gossiper_tools.nodetool.repair_report import (
     FINAL_STATES,
     SHORT_ID_LENGTH,
@@ -38,8 +29,6 @@ from gossiper_tools.nodetool.repair_report import (
 from peerkit.cli import seconds
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from antientropy.v1.admin_pb2 import RepairUpdate
     from gossiper_tools.nodetool.connection import NodeClient, UpdateStream
 
@@ -120,21 +109,6 @@ def _build_usage_error(message: str) -> click.UsageError:
     return click.UsageError(message, click.get_current_context())
 
 
-#: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
-QUEUED_UPDATES_MAX: Final = 1024
-#: The interval between periodic progress lines, which replace the progress bar when the output is redirected.
-PROGRESS_INTERVAL_SECONDS: Final = 10.0
-#: The minimum terminal width at which the size and the elapsed time are shown next to the progress bar.
-_WIDE_BAR_COLUMNS_MIN: Final = 72
-_UpdateHandler = Callable[["RepairUpdate"], None]
-
-
-def add_timestamp(message: str, timestamp: datetime) -> str:
-    """Prefix a message with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
-    local_time = timestamp.astimezone()
-    return f"[{local_time:%Y-%m-%d %H:%M:%S},{local_time.microsecond // 1000:03d}] {message}"
-
-
 def format_streamed_rows(update: RepairUpdate) -> str:
     """Format the number of rows streamed so far, together with the total if it is known."""
     streamed_count = update.statistics.rows_moved
@@ -147,7 +121,9 @@ def _format_transferred_bytes(update: RepairUpdate) -> str:
     return format_bytes(update.statistics.find_bytes + update.statistics.move_bytes)
 
 
-def follow_repair(node: NodeClient, stream: UpdateStream, options: Options) -> RepairUpdate:
+def follow_repair(
+    node: NodeClient, stream: UpdateStream[RepairUpdate], options: Options, *, verbose: bool
+) -> RepairUpdate:
     """Display the progress of a repair until it finishes. If an exception is raised, the repair is canceled.
 
     Returns:
@@ -161,7 +137,8 @@ def follow_repair(node: NodeClient, stream: UpdateStream, options: Options) -> R
     """
     last_update: RepairUpdate | None = None
     try:
-        with _open_display(options) as show:
+        with open_display(options) as display:
+            show = _UpdateWriter(display, verbose=verbose)
             for update in _read_updates(node, stream):
                 last_update = update
                 show(update)
@@ -181,42 +158,20 @@ def follow_repair(node: NodeClient, stream: UpdateStream, options: Options) -> R
     return last_update
 
 
-def _read_updates(node: NodeClient, stream: UpdateStream) -> Iterator[RepairUpdate]:
-    """Yield the updates of a repair, which a background thread reads from the stream."""
-    update_queue: queue.Queue[RepairUpdate | Exception | None] = queue.Queue(QUEUED_UPDATES_MAX)
-
-    def read_stream() -> None:
-        try:
-            for update in stream:
-                update_queue.put(update)
-            update_queue.put(None)
-        except Exception as error:  # noqa: BLE001 - re-raised in the main thread
-            update_queue.put(error)
-
-    threading.Thread(target=read_stream, name="repair-updates", daemon=True).start()
+def _read_updates(node: NodeClient, stream: UpdateStream[RepairUpdate]) -> Iterator[RepairUpdate]:
+    """Yield the updates of a repair. If the node becomes unreachable, the error explains where to find the outcome."""
     repair_id = ""
-    while True:
+    try:
         try:
-            update = update_queue.get(timeout=node.timeout_seconds)
-        except queue.Empty:
-            # Validating a large replica can take a long time without updates, so check whether the node responds.
-            if node.is_responsive():
-                continue
-            raise UnreachableError(
-                f"{node.address} stopped responding; {_describe_unknown_outcome(repair_id)}"
-            ) from None
-        if update is None:
-            return
-        if isinstance(update, Exception):
-            try:
-                node.raise_repair_error(update)
-            except UnreachableError as failure:
-                if not repair_id:
-                    raise
-                raise UnreachableError(f"{failure.message}; {_describe_unknown_outcome(repair_id)}") from None
-        else:
-            repair_id = update.repair_id
-            yield update
+            for update in node.read_updates(stream):
+                repair_id = update.repair_id
+                yield update
+        except Exception as error:  # noqa: BLE001 - re-raised unless it comes from gRPC
+            node.raise_repair_error(error)
+    except UnreachableError as failure:
+        if not repair_id:
+            raise
+        raise UnreachableError(f"{failure.message}; {_describe_unknown_outcome(repair_id)}") from None
 
 
 def _describe_unknown_outcome(repair_id: str) -> str:
@@ -237,92 +192,24 @@ def _describe_outcome(last_update: RepairUpdate | None) -> str:
     )
 
 
-class _LineWriter:
-    """Writes updates as timestamped lines, and suppresses consecutive duplicates."""
+class _UpdateWriter:
+    """Shows the updates of a repair. Only the first message gets its own line, unless ``verbose`` is set."""
 
-    def __init__(self, write: Callable[[str], None], *, show_numbers: bool) -> None:
-        self._write = write
-        self._show_numbers = show_numbers
+    def __init__(self, display: ProgressDisplay, *, verbose: bool) -> None:
+        self._display = display
+        self._is_verbose = verbose
         self._last_message = ""
-        self._last_percent = "0%"
-        self._last_written_at = time.monotonic()
 
     def __call__(self, update: RepairUpdate) -> None:
-        # If the repair did not complete, its final message is printed as the command's error instead.
-        message = "" if get_state_name(update) in FINAL_STATES - {"completed"} else to_single_line(update.message)
-        percent = format_percent(update.progress)
+        state, percent = get_state_name(update), format_percent(update.progress)
+        # The summary replaces the final message.
+        message = "" if state in FINAL_STATES else to_single_line(update.message)
         if message and message != self._last_message:
+            if self._is_verbose or not self._last_message:
+                self._display.write(message if percent == "0%" else f"{message} (progress: {percent})")
             self._last_message = message
-            if percent != self._last_percent and get_state_name(update) not in FINAL_STATES:
-                message = f"{message} (progress: {percent})"
-        elif (
-            self._show_numbers and not message and time.monotonic() - self._last_written_at >= PROGRESS_INTERVAL_SECONDS
-        ):
-            message = (
-                f"Progress: {percent}, {format_streamed_rows(update)} streamed, {_format_transferred_bytes(update)}"
-            )
-        else:
-            return
-        self._last_percent = percent
-        self._last_written_at = time.monotonic()
-        self._write(add_timestamp(message, datetime.now(tz=UTC)))
-
-
-def _make_echo(stream: TextIO) -> Callable[[str], None]:
-    return lambda line: click.echo(line, file=stream)
-
-
-@contextmanager
-def _open_display(options: Options) -> Iterator[_UpdateHandler]:
-    """Yield a function that displays an update. With ``--output json``, progress goes to standard error."""
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
-        yield _LineWriter(_make_echo(sys.stderr if options.json else sys.stdout), show_numbers=True)
-        return
-    from rich.console import Console  # noqa: PLC0415 - slow to import
-
-    # NO_COLOR disables color, but not the progress bar.
-    console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
-    is_stdout_redirected = not options.json and not sys.stdout.isatty()
-    # The lines appear above the progress bar, unless standard output is redirected.
-    write = _make_echo(sys.stdout) if is_stdout_redirected else lambda line: console.print(line, markup=False)
-    write_line = _LineWriter(write, show_numbers=is_stdout_redirected)
-    with _open_progress_bar(console) as update_bar:
-
-        def show(update: RepairUpdate) -> None:
-            write_line(update)
-            update_bar(update)
-
-        yield show
-
-
-@contextmanager
-def _open_progress_bar(console: Console) -> Iterator[_UpdateHandler]:
-    """Yield a function that displays an update in a progress bar at the bottom of the terminal."""
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
-
-    is_wide_terminal = console.width >= _WIDE_BAR_COLUMNS_MIN
-    templates = ["{task.fields[percent]:>4}", "{task.fields[rows]}", *["{task.fields[size]}"] * is_wide_terminal]
-    columns = (
-        TextColumn("{task.description:<9}", markup=False),
-        BarColumn(bar_width=None, complete_style="green", finished_style="green"),
-        *(TextColumn(template, markup=False) for template in templates),
-        *[TimeElapsedColumn()] * is_wide_terminal,
-    )
-    # Keep Rich from capturing the lines that are meant for a redirected standard output.
-    with Progress(*columns, console=console, redirect_stdout=False, expand=True, transient=True) as progress:
-        task = progress.add_task("preparing", total=1.0, percent="0%", rows="", size="")
-
-        def show(update: RepairUpdate) -> None:
-            progress.update(
-                task,
-                completed=update.progress,
-                description=get_state_name(update),
-                percent=format_percent(update.progress),
-                rows=format_streamed_rows(update),
-                size=_format_transferred_bytes(update),
-            )
-
-        yield show
+        amounts = f"{format_streamed_rows(update)} streamed, {_format_transferred_bytes(update)}"
+        self._display.update(state, update.progress, amounts, "" if self._is_verbose else self._last_message)
 
 
 def _fetch_local_datacenter(node: NodeClient) -> str:
@@ -373,7 +260,8 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
 @click.option("-vd", "--validate", is_flag=True, help="Only report whether the replicas are in sync.")
 @click.option("-pl", "--pull", is_flag=True, help="Stream rows to this node only.")
 @click.option("-force", "--force", is_flag=True, help="Exit with 0 instead of 4 if some replicas are down.")
-@click.option("-tr", "--trace", is_flag=True, help="Show the size and duration of every request.")
+@click.option("-v", "--verbose", is_flag=True, help="Show the steps of the repair, and all faults and ranges.")
+@click.option("-tr", "--trace", is_flag=True, help="Like -v, with the size and duration of every request.")
 @click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation finds differences.")
 @click.option(
     "--repair-timeout",
@@ -398,6 +286,7 @@ def repair(
     validate: bool,
     pull: bool,
     force: bool,
+    verbose: bool,
     trace: bool,
     exit_code: bool,
     repair_timeout_seconds: float,
@@ -406,7 +295,8 @@ def repair(
 
     The node coordinates the repair, which finds exactly the rows that differ and streams each of them once. The command
     shows its progress and then prints a summary. Ctrl-C cancels the repair, but rows that were already streamed are
-    kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially successful.
+    kept, so the next repair only handles the rest. The exit status is 4 if the repair was only partially successful,
+    or if the node holds only some of the tokens from -st to -et. The summary lists what was skipped.
     """
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
@@ -424,5 +314,5 @@ def repair(
             force=force,
             trace=trace,
         )
-        update = follow_repair(node, updates, options)
-    report_outcome(update, mode, options, exit_code=exit_code)
+        update = follow_repair(node, updates, options, verbose=verbose or trace)
+    report_outcome(update, mode, options, exit_code=exit_code, verbose=verbose or trace)

@@ -301,6 +301,8 @@ def _format_range_state(entry: ScheduledRange) -> str:
 
 #: The length at which keys are truncated in the text output. The JSON output contains the full keys.
 _KEY_LENGTH_MAX: Final = 32
+#: The number of faults, and of ranges in each list, that the summary shows without ``--verbose``.
+_FINDINGS_SHOWN_MAX: Final = 8
 _MODE_TITLES: Final = {
     "repair": "Repair",
     "preview": "Repair preview",
@@ -345,11 +347,40 @@ def format_statistics(statistics: RepairStatistics, mode: str, *, is_incomplete:
     return [format_field(f"  {label}", value) for label, value in rows]
 
 
-def format_repair_summary(update: RepairUpdate, mode: str) -> str:
+def get_outcome(update: RepairUpdate) -> str:
+    """Return the final state of a repair. It is "partial" if some of the requested tokens were not repaired."""
+    state = get_state_name(update)
+    return "partial" if state == "completed" and update.unheld_ranges else state
+
+
+def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
+    """Format the faults of a repair, the requested tokens that it skipped, and its notes."""
+
+    def abbreviate(blocks: list[list[str]], indent: str, noun: str) -> list[str]:
+        count = len(blocks) if verbose else _FINDINGS_SHOWN_MAX
+        remainder = [f"{indent}... and {len(blocks) - count:,} more {noun}; use -v to show all"]
+        return [line for block in blocks[:count] for line in block] + remainder * (len(blocks) > count)
+
+    def list_ranges(ranges: Sequence[TokenRange], indent: str) -> list[str]:
+        blocks = [[f"{indent}-st 0x{part.first:016x} -et 0x{part.last:016x}"] for part in ranges]
+        return abbreviate(blocks, indent, "ranges")
+
+    lines = []
+    if update.faults:
+        faults = [
+            [f"  {to_single_line(fault.reason)}", *list_ranges(fault.token_ranges, "    ")] for fault in update.faults
+        ]
+        lines += ["", "Faults:", *abbreviate(faults, "  ", "faults")]
+    if update.unheld_ranges:
+        lines += ["", "Skipped, because this node is not a replica:", *list_ranges(update.unheld_ranges, "  ")]
+    return lines + [""] * bool(update.notes) + [f"Note: {to_single_line(note)}" for note in update.notes]
+
+
+def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool = False) -> str:
     """Format the summary that is printed when a repair finishes."""
     statistics = update.statistics
     title = _MODE_TITLES[mode]
-    state = get_state_name(update)
+    state = get_outcome(update)
     headline = {
         "completed": f"{title} completed successfully",
         "partial": f"{title} partially completed",
@@ -359,13 +390,14 @@ def format_repair_summary(update: RepairUpdate, mode: str) -> str:
     lines = [f"{headline} in {format_duration(statistics.elapsed_seconds)}"]
     lines += format_statistics(statistics, mode, is_incomplete=_is_incomplete(update))
     lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
+    lines += _format_findings(update, verbose=verbose)
     if state in {"completed", "partial"}:
         if mode == "preview":
             lines += ["", *format_preview(update)]
         elif mode == "validate":
             lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]
         if mode in {"preview", "validate"} and state == "partial":
-            lines.append("This result excludes the replicas that did not participate")
+            lines.append("This result excludes the replicas and tokens that were skipped")
     return "\n".join(lines)
 
 
@@ -420,9 +452,9 @@ def _try_decode(key: bytes) -> str | None:
 def repair_to_json(update: RepairUpdate, mode: str) -> dict[str, Any]:
     """Return the JSON output for a finished repair."""
     content = message_to_dict(update)
-    for name in ("rows_to_move", "trace"):
+    for name in ("rows_to_move", "trace", "state"):
         del content[name]
-    outcome, previews = content.pop("state"), [_flow_to_json(flow) for flow in update.previews]
+    outcome, previews = get_outcome(update), [_flow_to_json(flow) for flow in update.previews]
     return {
         "mode": mode,
         "outcome": outcome,
@@ -439,7 +471,9 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
     }
 
 
-def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False) -> None:
+def report_outcome(
+    update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False, verbose: bool = False
+) -> None:
     """Print the outcome of a repair, and raise an error if the command should exit with a nonzero status.
 
     Raises:
@@ -448,7 +482,7 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
         NodetoolError: The repair did not complete, or ``exit_code`` is set and the replicas differ.
     """
     try:
-        options.show(repair_to_json(update, mode), format_repair_summary(update, mode))
+        options.show(repair_to_json(update, mode), format_repair_summary(update, mode, verbose=verbose))
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -458,5 +492,11 @@ def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_co
             raise NodetoolError(to_single_line(update.message), ExitStatus.PARTIAL_SUCCESS)
         case "failed" | "cancelled":
             raise NodetoolError(to_single_line(update.message))
+    if count := len(update.unheld_ranges):
+        raise NodetoolError(
+            f"skipped {count:,} range{'s' * (count != 1)} of the requested tokens that this node does not hold; repair "
+            "them on their replicas, which 'nodetool ring' lists in a sharded cluster",
+            ExitStatus.PARTIAL_SUCCESS,
+        )
     if exit_code and has_differences(update):
         raise NodetoolError("the replicas differ", ExitStatus.DIFFERENCES)

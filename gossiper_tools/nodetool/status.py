@@ -22,10 +22,12 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
     should_use_color,
 )
+from gossiper_tools.nodetool.ring import list_ring_warnings, partition_counts_to_json, ring_state_to_json
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
+    from antientropy.v1.admin_pb2 import DescribeRingResponse
     from gossiper.v1.admin_pb2 import GetClusterViewResponse, GetNodeInfoResponse
 
 #: The polling interval of ``--wait-alive``. It adds no noticeable delay, yet is much longer than a poll takes.
@@ -41,9 +43,11 @@ class StatusView:
     info: GetNodeInfoResponse
     members: Sequence[Member]
     """The members, in display order."""
-    ownership: Mapping[str, float] | None
-    """The fraction of all rows that each endpoint holds, or None if unknown (see ``ownership_unknown_reason``)."""
+    ownership: Mapping[str, float]
+    """The fraction of all tokens that each endpoint owns. Endpoints whose share is unknown are omitted."""
     ownership_unknown_reason: str
+    ring: DescribeRingResponse | None = None
+    """The partitions, if the cluster is sharded."""
 
     @property
     def alive_count(self) -> int:
@@ -57,7 +61,12 @@ _SORT_KEYS: Final[dict[str, tuple[_SortKey, bool]]] = {
     "ip": (lambda member, _addresses, _ownership: address_sort_key(member.endpoint), False),
     "host": (lambda member, addresses, _ownership: addresses.format(member.endpoint), False),
     "load": (lambda member, _addresses, _ownership: -1.0 if member.load_bytes is None else member.load_bytes, True),
-    "tokens": (lambda member, _addresses, _ownership: len(member.tokens), True),
+    "tokens": (
+        lambda member, _addresses, _ownership: (
+            member.ring_member.owned_count if member.ring_member else len(member.tokens)
+        ),
+        True,
+    ),
     "owns": (lambda member, _addresses, ownership: ownership.get(member.endpoint, 0.0), True),
     "id": (lambda member, _addresses, _ownership: member.host_id or "", False),
     "rack": (lambda member, _addresses, _ownership: member.rack, False),
@@ -68,10 +77,9 @@ _SORT_KEYS: Final[dict[str, tuple[_SortKey, bool]]] = {
 def sort_members(view: StatusView, addresses: AddressFormatter, key: str, order: str | None) -> StatusView:
     """Return a copy of ``view`` with the members sorted by ``key``. Ties remain sorted by address."""
     key_function, is_descending = _SORT_KEYS[key]
-    ownership = view.ownership or {}
     members = sorted(
         view.members,
-        key=lambda member: key_function(member, addresses, ownership),
+        key=lambda member: key_function(member, addresses, view.ownership),
         reverse=is_descending if order is None else order == "desc",
     )
     return replace(view, members=members)
@@ -84,22 +92,26 @@ def format_status(
 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
     """
-    ownership_title = "Owns" if view.ownership is None else "Owns (effective)"
-    rows = [("--", "Address", "Load", "Tokens", ownership_title, "Host ID", "Rack")]
+    ownership_title = "Owns (effective)" if view.ownership else "Owns"
+    count_title = "Tokens" if view.ring is None else "Partitions"
+    rows = [("--", "Address", "Load", count_title, ownership_title, "Host ID", "Rack")]
     rows += [
         (
             member.liveness[0] + member.state[0],
             addresses.format(member.endpoint),
             format_bytes(member.load_bytes),
-            str(len(member.tokens)) if "TOKENS" in member.values else "?",
-            "?" if view.ownership is None else f"{view.ownership[member.endpoint]:.1%}",
+            _format_tokens(member) if view.ring is None else _format_partitions(member),
+            f"{view.ownership[member.endpoint]:.1%}" if member.endpoint in view.ownership else "?",
             escape_unprintable(member.host_id or "?"),
             escape_unprintable(member.rack),
         )
         for member in view.members
     ]
     header, *lines = format_table(
-        rows, width, short_titles={"Owns (effective)": "Owns"}, optional_columns=("Tokens", "Rack", ownership_title)
+        rows,
+        width,
+        short_titles={"Owns (effective)": "Owns"},
+        optional_columns=("Tokens", "Rack", ownership_title) if view.ring is None else ("Rack", "Partitions", "Load"),
     )
     blocks = []
     for datacenter in sorted({member.datacenter for member in view.members}):
@@ -110,7 +122,23 @@ def format_status(
                 block.append(_colorize(line, member) if color else line)
         blocks.append("\n".join(block) + "\n")
     cluster_line = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
+    if view.ring is not None:
+        cluster_line += f"Replication factor: {view.ring.replication_factor}\n"
     return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view, addresses))
+
+
+def _format_tokens(member: Member) -> str:
+    return str(len(member.tokens)) if "TOKENS" in member.values else "?"
+
+
+def _format_partitions(member: Member) -> str:
+    """Format the number of owned partitions, and those that are arriving and leaving, as in ``128 (40 in, 3 out)``."""
+    if (entry := member.ring_member) is None:
+        return "0"
+    moves = [
+        f"{count} {word}" for count, word in ((entry.incoming_count, "in"), (entry.outgoing_count, "out")) if count
+    ]
+    return f"{entry.owned_count} ({', '.join(moves)})" if moves else str(entry.owned_count)
 
 
 def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
@@ -130,7 +158,10 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         for member in view.members
         if member.alive and not member.serving
     ]
-    return notes + ([f"ownership is unknown: {view.ownership_unknown_reason}"] if view.ownership is None else [])
+    if any(member.endpoint not in view.ownership for member in view.members):
+        subject = "the ownership of the other nodes" if view.ownership else "ownership"
+        notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
+    return notes + ([] if view.ring is None else list_ring_warnings(view.ring))
 
 
 def _colorize(line: str, member: Member) -> str:
@@ -150,9 +181,10 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "status": member.liveness[0] + member.state[0],
             "load_bytes": member.load_bytes if member.load_bytes is None else int(member.load_bytes),
             "token_count": len(member.tokens) if "TOKENS" in member.values else None,
-            "owns_ratio": None if view.ownership is None else view.ownership[member.endpoint],
+            "owns_ratio": view.ownership.get(member.endpoint),
+            **({} if view.ring is None else partition_counts_to_json(member.ring_member)),
             "host_id": member.host_id,
-            "generation": member.view.generation,
+            "generation": member.view.generation or None,
             "evidence_age_seconds": message_to_dict(member.view)["evidence_age_seconds"],
             "serving": member.serving,
             "health_reason": member.health_reason,
@@ -164,6 +196,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
         "local_endpoint": view.view.local_endpoint,
         "alive_count": view.alive_count,
         "gossip_active": view.info.gossip_active,
+        **({} if view.ring is None else ring_state_to_json(view.ring)),
         "nodes": nodes,
     }
 
@@ -171,13 +204,20 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
 def _fetch_status(options: Options, keyspace: str) -> StatusView:
     with connect(options) as node:
         view = node.query("GetClusterView")
+        info = node.query("GetNodeInfo")
+        if (ring := node.describe_ring(keyspace)) is not None:
+            members = list_members(view, ring)
+            shares = {entry.endpoint: entry.owned_count / len(ring.partitions) for entry in ring.members}
+            ownership = {member.endpoint: shares.get(member.endpoint, 0.0) for member in members}
+            return StatusView(view, info, members, ownership, "", ring)
         if keyspace:
             replica, reason = node.call_repair("DescribeReplica", keyspace=keyspace), ""
         else:
             replica, reason = node.try_describe_replica()
-        info = node.query("GetNodeInfo")
-    members = list_members(view)
-    return StatusView(view, info, members, compute_ownership(replica, members), reason)
+    if replica is None:
+        return StatusView(view, info, list_members(view), {}, reason)
+    reason = "the application places the ranges, and each node knows only its own"
+    return StatusView(view, info, list_members(view), compute_ownership(replica, view), reason)
 
 
 def _wait_alive(
@@ -255,8 +295,8 @@ def status(
     """Show the state, load and ownership of every node.
 
     The first letter is U (up), D (down) or ? (suspected or unconfirmed). The second is N (normal), L (leaving), J
-    (joining) or M (moving). This is the view of the queried node; use 'nodetool why' for an explanation. Ownership
-    refers to KEYSPACE, which is optional if there is only one.
+    (joining) or M (moving partitions). This is the view of the queried node; use 'nodetool why' for an explanation.
+    Ownership refers to KEYSPACE, which is optional if there is only one.
     """  # noqa: DOC501 - This docstring is the --help text.
     if wait_seconds is not None and wait_alive is None:
         raise click.UsageError("--wait-seconds requires --wait-alive", click.get_current_context())

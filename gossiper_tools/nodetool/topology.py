@@ -1,40 +1,142 @@
-"""Commands that take nodes out of service: ``decommission``, ``drain``, ``removenode`` and ``assassinate``."""
+"""Commands that change which nodes are in service and what they hold, such as ``decommission`` and ``removenode``."""
 
 from __future__ import annotations
 
 import re
+import sys
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
+from gossiper_tools.nodetool.errors import (
+    ExitStatus,
+    InterruptedCommandError,
+    NodetoolError,
+    OutputError,
+    UnreachableError,
+)
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import format_endpoints
+from gossiper_tools.nodetool.progress import open_display
+from gossiper_tools.nodetool.render import format_endpoints, to_single_line
+from gossiper_tools.nodetool.ring import describe_wait, format_count, format_partition_numbers
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
+
+if TYPE_CHECKING:
+    from antientropy.v1.admin_pb2 import HandoffUpdate
+    from gossiper_tools.nodetool.connection import NodeClient
+
+HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
+#: The time for which a node waits by default for its peers to confirm its departure.
+_CONFIRMATION_SECONDS: Final = 10.0
+#: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
+_EXCHANGE_SECONDS: Final = 10.0
+
+_handoff_timeout_option: Final = click.option(
+    "--handoff-timeout",
+    "handoff_timeout_seconds",
+    type=seconds,
+    default=HANDOFF_TIMEOUT_SECONDS_DEFAULT,
+    metavar="SECONDS",
+    help=f"Stop waiting after this time. The handoff continues.  [default: {HANDOFF_TIMEOUT_SECONDS_DEFAULT:g}]",
+)
+
+
+def _follow_handoff(
+    node: NodeClient, options: Options, method: str, timeout_seconds: float, continuation: str, **fields: Any
+) -> HandoffUpdate:
+    """Run ``Decommission`` or ``Cleanup``, and show its progress.
+
+    ``continuation`` describes what happens to the operation if this command stops waiting for it.
+
+    Returns:
+        The update that reports success.
+
+    Raises:
+        NodetoolError: The node rejected the operation, or the time ran out.
+        InterruptedCommandError: The user pressed Ctrl-C.
+        UnreachableError: The node cannot be reached, or stopped before it reported success.
+        BrokenPipeError: The output pipe was closed.
+        OutputError: The output cannot be written.
+    """
+    total_count, last_blocker, state = 0, "", ""
+    try:
+        with (
+            open_display(options) as display,
+            closing(node.follow_handoff(method, timeout_seconds, **fields)) as updates,
+        ):
+            for update in updates:
+                if update.done:
+                    return update
+                handoff = update.handoff
+                if not state:
+                    display.write(f"Handing off {format_count(handoff.outgoing_count, 'partition')}")
+                if handoff.blocker and handoff.blocker != last_blocker:
+                    display.write(f"Blocked: {to_single_line(handoff.blocker)}")
+                total_count, last_blocker = max(total_count, handoff.outgoing_count), handoff.blocker
+                amounts, wait = f"{format_count(handoff.outgoing_count, 'partition')} left", describe_wait(handoff)
+                state = f" ({amounts}; {wait})" if wait else f" ({amounts})"
+                display.update("handoff", 1 - handoff.outgoing_count / max(1, total_count), amounts, wait)
+    except KeyboardInterrupt:
+        raise InterruptedCommandError(f"interrupted{state}; {continuation}") from None
+    except TimeoutError:
+        raise NodetoolError(f"timed out after {timeout_seconds:g} s{state}; {continuation}") from None
+    except UnreachableError as error:
+        raise UnreachableError(
+            f"{error.message}{state}; check 'nodetool status' on another node: if this node is still listed, its "
+            "handoff resumes when it restarts"
+        ) from None
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise OutputError(error, continuation) from None
+    raise NodetoolError(f"{node.address} ended the call without reporting its outcome")
 
 
 @node_command(
     "nodetool decommission",
-    "nodetool decommission --wait-seconds 60",
+    "nodetool decommission --cancel",
     "nodetool decommission --output json | jq '.uninformed_peers'",
 )
-@click.option("-f", "--force", is_flag=True, help="Leave even if the other nodes cannot serve without this one.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Leave even if too few nodes remain. Partitions are still handed off."
+)
+@click.option("--cancel", is_flag=True, help="Stop a decommission. The node takes its partitions back.")
+@_handoff_timeout_option
 @click.option(
     "--wait-seconds",
     type=seconds,
-    default=10.0,
+    default=_CONFIRMATION_SECONDS,
     metavar="SECONDS",
-    help="How long to wait for all live nodes to confirm.  [default: 10]",
+    help="How long an unsharded node waits for all live nodes to confirm.  [default: 10]",
 )
-def decommission(options: Options, *, force: bool, wait_seconds: float) -> None:
+def decommission(
+    options: Options, *, force: bool, cancel: bool, handoff_timeout_seconds: float, wait_seconds: float
+) -> None:
     """Permanently remove this node from the cluster.
 
-    The node stops serving clients, but its process runs until you stop it. The command shows how many live nodes have
-    confirmed the departure. The exit status is 4 if some have not; they will learn of it through gossip. A node that
-    has left can only be restarted with --rejoin or with an empty data directory.
+    A node of a sharded cluster first hands off its partitions. Ctrl-C does not stop that, and running the command again
+    shows its progress. The node then stops serving clients. The exit status is 4 if some live nodes have not confirmed
+    the departure; they will learn of it through gossip. A node that has left can only be restarted with --rejoin or
+    with an empty data directory.
     """  # noqa: DOC501 - This docstring is the --help text.
+    if cancel and force:
+        raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
     with connect(options) as node:
-        response = node.execute("Leave", wait_seconds, timeout_seconds=wait_seconds, force=force)
+        if cancel:
+            response = node.call_ring("CancelDecommission", _EXCHANGE_SECONDS)
+            text = "Cancelled the decommission" if response.changed else "No decommission is in progress"
+            options.show({"endpoint": response.endpoint, "changed": response.changed}, text)
+            return
+        if node.describe_ring() is None:
+            response = node.execute("Leave", wait_seconds, timeout_seconds=wait_seconds, force=force)
+        else:
+            wait_seconds = _CONFIRMATION_SECONDS
+            continuation = "the decommission continues; run the command again to follow it, or with --cancel to stop it"
+            response = _follow_handoff(
+                node, options, "Decommission", handoff_timeout_seconds, continuation, force=force
+            )
     live_peer_count = len(response.informed_peers) + len(response.uninformed_peers)
     content = {"endpoint": response.endpoint, "live_peer_count": live_peer_count}
     options.show(
@@ -51,6 +153,54 @@ def decommission(options: Options, *, force: bool, wait_seconds: float) -> None:
             f"within {wait_seconds:g} s; the update will spread through gossip",
             ExitStatus.PARTIAL_SUCCESS,
         )
+
+
+@node_command("nodetool cleanup", "nodetool cleanup --handoff-timeout 600 --output json")
+@click.argument("keyspace", default="")
+@_handoff_timeout_option
+def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) -> None:
+    """Wait until the node holds only the partitions it owns.
+
+    A node of a sharded cluster drops a partition by itself, as soon as all of its owners have the rows. This command
+    waits for that, and shows what the node is waiting for.
+    """
+    with connect(options) as node:
+        continuation = "the node continues the cleanup by itself"
+        update = _follow_handoff(node, options, "Cleanup", handoff_timeout_seconds, continuation, keyspace=keyspace)
+    options.show(
+        {"endpoint": update.endpoint, "rows_dropped": update.rows_dropped},
+        f"The node holds only partitions that it owns; {format_count(update.rows_dropped, 'row')} dropped meanwhile",
+    )
+
+
+@node_command("nodetool recreate", "nodetool recreate --yes --output json")
+@click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
+def recreate(options: Options, *, is_confirmed: bool) -> None:
+    """Recreate lost partitions without their rows.
+
+    A partition of a sharded cluster is lost when all nodes that held it have been removed or have lost their stores.
+    It rejects reads and writes until such a store is restored, or until this command accepts the loss. All members must
+    be up.
+    """  # noqa: DOC501 - This docstring is the --help text.
+    with connect(options) as node:
+        lost = [entry.partition for entry in node.call_ring("DescribeRing").partitions if entry.lost]
+        if not lost:
+            options.show({"recreated_count": 0, "lost_count": 0}, "No partitions are lost")
+            return
+        if not is_confirmed:
+            warning = f"this gives up all rows of {format_count(len(lost), 'lost partition')}"
+            if not sys.stdin.isatty():
+                raise NodetoolError(f"{warning}; confirm with --yes", ExitStatus.USAGE)
+            if not click.confirm(f"{warning.capitalize()} ({format_partition_numbers(lost)}). Continue?", err=True):
+                raise NodetoolError("not confirmed; nothing was changed")
+        response = node.call_ring("RecreatePartitions", _EXCHANGE_SECONDS, partitions=lost)
+    options.show(
+        {"recreated_count": response.recreated_count, "lost_count": response.lost_count},
+        f"Recreated {format_count(response.recreated_count, 'partition')} without rows",
+    )
+    if response.lost_count:
+        message = f"the node has meanwhile learned of {format_count(response.lost_count, 'more lost partition')}"
+        raise NodetoolError(f"{message}; run the command again", ExitStatus.PARTIAL_SUCCESS)
 
 
 @node_command("nodetool drain")
@@ -70,17 +220,23 @@ def _parse_host_id(text: str) -> str:
     return text.lower()
 
 
-@node_command("nodetool removenode 8b244cb0-135d-4745-b498-86f46187348f")
+@node_command("nodetool removenode 8b244cb0-135d-4745-b498-86f46187348f", "nodetool removenode --force 8b244cb0")
 @click.argument("host_id", type=_parse_host_id)
-def removenode(options: Options, host_id: str) -> None:
+@click.option("-f", "--force", is_flag=True, help="Remove it even without a majority, or if rows would be lost.")
+def removenode(options: Options, host_id: str, *, force: bool) -> None:
     """Permanently remove a dead node from the cluster.
 
-    HOST_ID can be abbreviated to any unique prefix. The removal takes effect immediately, and no data is streamed. A
-    removed node can only be restarted with --rejoin or with an empty data directory. If it was merely partitioned and
-    is still running, it rejoins automatically.
+    HOST_ID can be abbreviated to any unique prefix. The removal takes effect immediately.
+
+    In a sharded cluster, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
+    store is never accepted again.
+
+    In other clusters, no data is streamed. The node can be restarted with --rejoin or with an empty data directory. If
+    it was merely partitioned and is still running, it rejoins automatically.
     """
     with connect(options) as node:
-        response = node.execute("Remove", host_id=host_id, order=node.sign(f"remove {host_id}"))
+        order = node.sign(f"remove {host_id}")
+        response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, order=order, force=force)
     options.show(
         {"endpoint": response.endpoint, "host_id": response.host_id},
         f"Removed {escape_unprintable(response.endpoint)} (host ID {escape_unprintable(response.host_id)})",
@@ -95,7 +251,7 @@ def removenode(options: Options, host_id: str) -> None:
 def assassinate(options: Options, *, endpoint: str, force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
-    This is a last resort. Try removenode first.
+    This is a last resort. Try removenode first. A member of a sharded cluster can only be removed with removenode.
     """
     with connect(options) as node:
         order = node.sign(f"assassinate {endpoint}")

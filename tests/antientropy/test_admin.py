@@ -178,6 +178,8 @@ async def test_describe_replica_returns_replica_details() -> None:
         replication_factor=3,
         replicas=REPLICAS,
         stored_bytes=4096,
+        held_ratio=1.0,
+        held_ratios=dict.fromkeys(REPLICAS, 1.0),
     )
     assert code is Code.NOT_FOUND
 

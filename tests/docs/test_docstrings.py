@@ -42,6 +42,7 @@ RESULT_CLASSES = {
     "antientropy.HashTree",
     "antientropy.RangeSummary",
     "antientropy.RepairStatistics",
+    "antientropy.RepairFault",
     "antientropy.RepairUpdate",
     "antientropy.ReplicaDescription",
     "antientropy.ReplicaSnapshot",

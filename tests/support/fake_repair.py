@@ -182,7 +182,9 @@ class FakeRepairService:
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         self._check_keyspace(keyspace)
-        return ReplicaDescription(keyspace, Root(bytes(16), 10), 1, 4096, 3, REPLICAS)
+        return ReplicaDescription(
+            keyspace, Root(bytes(16), 10), 1, 4096, 3, REPLICAS, 3, 1.0, dict.fromkeys(REPLICAS, 1.0)
+        )
 
     async def repair(self, keyspace: str, options: RepairOptions) -> AsyncGenerator[RepairUpdate, None]:
         self.calls.append(("repair", keyspace, options))

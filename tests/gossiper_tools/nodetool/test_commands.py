@@ -89,6 +89,8 @@ def make_replica_response() -> repair_pb2.DescribeReplicaResponse:
         replication_factor=3,
         replicas=["127.0.0.1:7000", "127.0.0.1:7001", "127.0.0.1:7002"],
         stored_bytes=2048,
+        held_ratio=1.0,
+        held_ratios={"127.0.0.1:7000": 1.0, "127.0.0.1:7001": 1.0},
     )
 
 
@@ -263,11 +265,17 @@ async def test_suspect_node_is_shown_as_neither_up_nor_down(run: Run) -> None:
     assert "UNREACHABLE" not in summary.out
 
 
-async def test_status_shows_partial_ownership_if_nodes_outnumber_replicas(run: Run) -> None:
+async def test_status_does_not_guess_the_ownership_of_nodes_whose_ranges_it_cannot_know(run: Run) -> None:
     view = make_cluster_view(*(make_endpoint_view(f"10.0.0.{number}:7000", number) for number in range(1, 6)))
-    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
+    replica = repair_pb2.DescribeReplicaResponse(keyspace="kv", held_ratio=0.6)
+    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair(replica))) as port:
         result = await run("status", port=port)
-    assert result.out.count("  60.0%  ") == 5
+        json_result = await run("status", "--output", "json", port=port)
+        cluster = await run("describecluster", port=port)
+    assert [node["owns_ratio"] for node in json_result.json["nodes"]] == [0.6, None, None, None, None]
+    assert result.out.count("%") == 1
+    assert "ownership of the other nodes is unknown" in result.out
+    assert "Replication factor: unknown" in cluster.out
 
 
 async def test_status_sort_orders(run: Run) -> None:
@@ -852,6 +860,7 @@ async def test_replicas(run: Run) -> None:
         "Tree depth             : 5\n"
         "Stored                 : 2 KiB\n"
         "Replication factor     : 3\n"
+        "Tokens held            : 100.0%\n"
         "Replicas               : 127.0.0.1:7000, 127.0.0.1:7001, 127.0.0.1:7002\n",
         "",
     )
@@ -864,6 +873,8 @@ async def test_replicas(run: Run) -> None:
         "tree_depth": 5,
         "stored_bytes": 2048,
         "replication_factor": 3,
+        "held_ratio": 1.0,
+        "held_ratios": {"127.0.0.1:7000": 1.0, "127.0.0.1:7001": 1.0},
         "replicas": ["127.0.0.1:7000", "127.0.0.1:7001", "127.0.0.1:7002"],
     }
 

@@ -14,7 +14,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import grpc
@@ -43,11 +43,11 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.models import FlowPreview, RepairOptions, RepairState, RepairUpdate
+from antientropy.models import FlowPreview, RepairFault, RepairOptions, RepairState, RepairUpdate
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from gossiper_tools.nodetool import repair as repair_module
+from gossiper_tools.nodetool import progress
 
 TIMESTAMP_PATTERN = r"\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}\] "
 
@@ -116,17 +116,30 @@ def format_expected_statistics(*, with_streaming: bool = True) -> str:
 SUMMARY = f"Repair completed successfully in 1.2 s\n{format_expected_statistics()}"
 
 
-async def test_progress_lines_and_summary(repair: Run) -> None:
+async def test_steps_are_printed_only_on_request(repair: Run) -> None:
     service = FakeRepairService()
     async with serve_node(service) as port:
         result = await repair(port)
+        verbose_result = await repair(port, "-v")
     assert (result.status, result.err) == (0, "")
-    first, second, third, summary = result.out.split("\n", 3)
-    assert re.fullmatch(TIMESTAMP_PATTERN + "Starting repair of kv", first)
-    assert re.fullmatch(TIMESTAMP_PATTERN + re.escape("Streaming 1200 rows (progress: 50%)"), second)
-    assert re.fullmatch(TIMESTAMP_PATTERN + "Repair completed successfully", third)
-    assert summary == SUMMARY
-    assert service.calls == [("repair", "kv", RepairOptions())]
+    assert re.sub(TIMESTAMP_PATTERN, "", result.out) == f"Starting repair of kv\n{SUMMARY}"
+    assert re.sub(TIMESTAMP_PATTERN, "", verbose_result.out) == (
+        f"Starting repair of kv\nStreaming 1200 rows (progress: 50%)\n{SUMMARY}"
+    )
+    assert service.calls == [("repair", "kv", RepairOptions())] * 2
+
+
+async def test_summary_names_faults_and_abbreviates_only_without_verbose(repair: Run) -> None:
+    faults = tuple(RepairFault(f"row key{number} is too large", (TokenRange(number, 255),)) for number in range(10))
+    final_update = replace(make_final_update(RepairState.PARTIAL, "some failed"), faults=faults, notes=("a note",))
+    async with serve_node(FakeRepairService(updates=[final_update])) as port:
+        result = await repair(port)
+        verbose_result = await repair(port, "-v")
+        json_result = await repair(port, "--output", "json")
+    assert "\nFaults:\n  row key0 is too large\n    -st 0x0000000000000000 -et 0x00000000000000ff\n" in result.out
+    assert result.out.endswith("  ... and 2 more faults; use -v to show all\n\nNote: a note\n")
+    assert all(fault.reason in verbose_result.out for fault in faults)
+    assert [fault["reason"] for fault in json_result.json["faults"]] == [fault.reason for fault in faults]
 
 
 async def test_progress_is_printed_periodically_when_only_the_counters_change(
@@ -139,16 +152,14 @@ async def test_progress_is_printed_periodically_when_only_the_counters_change(
     ]
     async with serve_node(FakeRepairService(updates=[STARTING, *counter_updates, COMPLETED])) as port:
         throttled_result = await repair(port)
-        monkeypatch.setattr(repair_module, "PROGRESS_INTERVAL_SECONDS", 0.0)
+        monkeypatch.setattr(progress, "PROGRESS_INTERVAL_SECONDS", 0.0)
         unthrottled_result = await repair(port)
     assert "Progress" not in throttled_result.out
-    lines = [re.sub(TIMESTAMP_PATTERN, "", line) for line in unthrottled_result.out.splitlines()[:5]]
-    assert lines == [
-        "Starting repair of kv",
+    lines = [re.sub(TIMESTAMP_PATTERN, "", line) for line in unthrottled_result.out.splitlines()[2:5]]
+    assert [line.removesuffix(" (Starting repair of kv)") for line in lines] == [
         "Progress: 10%, 1 row streamed, 108.51 KiB",
         "Progress: 10%, 5 of 10 rows streamed, 108.51 KiB",
         "Progress: 99%, 1,200 of 1,234,567 rows streamed, 108.51 KiB",
-        "Repair completed successfully",
     ]
 
 
@@ -222,8 +233,11 @@ async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Ru
         "elapsed_seconds": 1.2345,
         "differences_found": True,
         "previews": [],
+        "faults": [],
+        "unheld_ranges": [],
+        "notes": [],
     }
-    assert len(re.findall(f"(?m)^{TIMESTAMP_PATTERN}", result.err)) == 3
+    assert len(re.findall(f"(?m)^{TIMESTAMP_PATTERN}", result.err)) == 1
 
 
 # --- previews and validations
@@ -243,7 +257,7 @@ async def test_preview_shows_rows_bytes_tombstones_and_keys_for_each_direction(r
     async with serve_node(FakeRepairService(updates=[PREVIEW])) as port:
         result = await repair(port, "--preview")
     assert (result.status, result.err) == (0, "")
-    assert result.out.split("\n", 1)[1] == (
+    assert result.out == (
         f"Repair preview completed successfully in 1.2 s\n{format_expected_statistics(with_streaming=False)}\n"
         "From            To              Rows   Bytes    Tombstones\n"
         "127.0.0.1:7000  127.0.0.1:7001  1,200  123,456  12\n"
@@ -294,7 +308,7 @@ async def test_previews_and_validations_with_nothing_to_stream(repair: Run) -> N
     assert validation.out.endswith("\n\nValidated data is in sync\n")
     assert "Replicas differ, but no rows" in conflict_preview.out
     assert conflict_validation.out.endswith("\n\nValidated data is inconsistent\n")
-    assert "\nRepair validation completed successfully in " in conflict_validation.out
+    assert "Repair validation completed successfully in " in conflict_validation.out
 
 
 @pytest.mark.parametrize("mode", ["--preview", "--validate"])
@@ -410,7 +424,7 @@ async def test_ctrl_c_cancels_the_repair_and_explains_how_to_continue() -> None:
     service = FakeRepairService(updates=[STARTING, STREAMING], should_block=True)
     async with serve_node(service) as port:
         process = await asyncio.create_subprocess_exec(
-            *build_command(port, "repair"), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+            *build_command(port, "repair", "-v"), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
         )
         assert process.stdout is not None
         for suffix in (b"Starting repair of kv\n", b"Streaming 1200 rows (progress: 50%)\n"):
@@ -504,15 +518,15 @@ async def test_progress_bar_is_shown_only_on_a_terminal() -> None:
         json_result = await run_on_terminal(build_command(port, "repair", "--output", "json"), stdout_on_terminal=False)
     assert status == 0
     assert out.endswith(SUMMARY)
-    assert re.search(TIMESTAMP_PATTERN + re.escape("Streaming 1200 rows (progress: 50%)\n"), out)
+    assert re.fullmatch(TIMESTAMP_PATTERN + "Starting repair of kv\n", out.removesuffix(SUMMARY))
     assert not re.search(TIMESTAMP_PATTERN, terminal_output)
     assert "completed" in terminal_output
     assert "100%" in terminal_output
-    assert "50% 1,200 of 2,400 rows 108.51 KiB" in terminal_output or "100% 1,200 rows 108.51 KiB" in terminal_output
+    assert "100% 1,200 rows streamed, 108.51 KiB" in terminal_output
     assert re.search(r"\x1b\[[0-9;]*3[0-9]", terminal_output)
     assert plain[2].endswith(SUMMARY)
     assert "100%" in plain[2]
-    assert re.search(TIMESTAMP_PATTERN + re.escape("Streaming 1200 rows (progress: 50%)\n"), plain[2])
+    assert len(re.findall(TIMESTAMP_PATTERN, plain[2])) == 1
     assert not re.search(r"\x1b\[[0-9;]*3[0-9]", plain[2])
     bars = [line for line in re.split(r"[\r\n]|\x1b\[[0-9;?]*[A-Za-z]", plain[2]) if "\u2501" in line]
     assert bars

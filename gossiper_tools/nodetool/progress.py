@@ -1,0 +1,105 @@
+"""Shows the progress of a long operation: as a progress bar on a terminal, and as occasional lines otherwise."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Final
+
+import click
+
+from gossiper_tools.nodetool.options import Options
+from gossiper_tools.nodetool.render import should_use_color
+from gossiper_tools.nodetool.repair_report import format_percent
+
+#: The interval between periodic progress lines, which replace the progress bar when the output is redirected.
+PROGRESS_INTERVAL_SECONDS: Final = 10.0
+#: The minimum terminal width at which the elapsed time is shown next to the progress bar.
+_WIDE_BAR_COLUMNS_MIN: Final = 72
+
+
+def add_timestamp(message: str, timestamp: datetime) -> str:
+    """Prefix a message with the local time in Cassandra's format: ``[2026-01-02 03:04:05,678] message``."""
+    local_time = timestamp.astimezone()
+    return f"[{local_time:%Y-%m-%d %H:%M:%S},{local_time.microsecond // 1000:03d}] {message}"
+
+
+class ProgressDisplay:
+    """The destination of an operation's progress. Create it with :func:`open_display`."""
+
+    def __init__(
+        self,
+        write_line: Callable[[str], None],
+        update_bar: Callable[[str, float, str, str], None] | None,
+        *,
+        has_periodic_lines: bool,
+    ) -> None:
+        self._write_line = write_line
+        self._update_bar = update_bar
+        self._has_periodic_lines = has_periodic_lines
+        self._written_at = time.monotonic()
+
+    def write(self, message: str) -> None:
+        """Print a permanent line with a timestamp."""
+        self._written_at = time.monotonic()
+        self._write_line(add_timestamp(message, datetime.now(tz=UTC)))
+
+    def update(self, phase: str, fraction: float, amounts: str, activity: str) -> None:
+        """Show the current progress.
+
+        Args:
+            phase: One word for the phase of the operation.
+            fraction: The fraction of the work that is done, from 0 to 1.
+            amounts: A short text with the counters.
+            activity: What the operation is doing or waiting for, or an empty string.
+        """
+        if self._update_bar is not None:
+            self._update_bar(phase, fraction, amounts, activity)
+        if self._has_periodic_lines and time.monotonic() - self._written_at >= PROGRESS_INTERVAL_SECONDS:
+            self.write(f"Progress: {format_percent(fraction)}, {amounts}{f' ({activity})' if activity else ''}")
+
+
+@contextmanager
+def open_display(options: Options) -> Iterator[ProgressDisplay]:
+    """Open the display that suits the output streams. With ``--output json``, progress goes to standard error.
+
+    Yields:
+        The display. Its progress bar is erased afterward.
+    """
+
+    def echo(line: str) -> None:
+        click.echo(line, err=options.json)
+
+    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        yield ProgressDisplay(echo, None, has_periodic_lines=True)
+        return
+    from rich.console import Console, Group  # noqa: PLC0415 - slow to import
+    from rich.live import Live  # noqa: PLC0415 - slow to import
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415 - slow to import
+    from rich.text import Text  # noqa: PLC0415 - slow to import
+
+    # NO_COLOR disables color, but not the progress bar.
+    console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
+    bar = Progress(
+        TextColumn("{task.description:<9}", markup=False),
+        BarColumn(bar_width=None, complete_style="green", finished_style="green"),
+        TextColumn("{task.fields[percent]:>4} {task.fields[amounts]}", markup=False),
+        *[TimeElapsedColumn()] * (console.width >= _WIDE_BAR_COLUMNS_MIN),
+        console=console,
+        expand=True,
+    )
+    task = bar.add_task("preparing", total=1.0, percent="0%", amounts="")
+    # Keep Rich from capturing the lines that are meant for a redirected standard output.
+    with Live(bar, console=console, redirect_stdout=False, transient=True, refresh_per_second=10) as live:
+
+        def update_bar(phase: str, fraction: float, amounts: str, activity: str) -> None:
+            bar.update(task, completed=fraction, description=phase, percent=format_percent(fraction), amounts=amounts)
+            live.update(Group(bar, Text(activity, style="dim", no_wrap=True, overflow="ellipsis")))
+
+        is_redirected = not options.json and not sys.stdout.isatty()
+        write_line = echo if is_redirected else lambda line: console.print(line, markup=False)
+        yield ProgressDisplay(write_line, update_bar, has_periodic_lines=is_redirected)

@@ -1,0 +1,255 @@
+"""The ``ring`` and ``getendpoints`` commands, and the descriptions of a sharded cluster that other commands share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from gossiper_tools.nodetool.errors import NodetoolError
+from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
+from gossiper_tools.nodetool.render import (
+    AddressFormatter,
+    address_sort_key,
+    format_endpoints,
+    format_field,
+    format_table,
+    get_enum_name,
+    message_to_dict,
+    to_single_line,
+)
+from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_percent
+from peerkit.logs import escape_unprintable
+
+if TYPE_CHECKING:
+    from antientropy.v1.admin_pb2 import DescribeRingResponse, Handoff, Partition, PartitionReplica, RingMember
+
+#: The number of runs of consecutive partitions that a message lists.
+_LISTED_RUNS_MAX: Final = 8
+_LABEL_WIDTH: Final = 14
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a number with its noun, as in ``1 row`` or ``1,200 rows``."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def format_partition_numbers(partitions: Sequence[int]) -> str:
+    """Format the first few of the ascending ``partitions``, as in ``0-3, 7, ...``."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(partitions), lambda pair: pair[1] - pair[0])]
+    names = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
+    return ", ".join(names[:_LISTED_RUNS_MAX] + ["..."] * (len(names) > _LISTED_RUNS_MAX))
+
+
+def format_partition_counts(counts: RingMember | Handoff) -> str:
+    """Format the numbers of owned, incoming and outgoing partitions."""
+    return f"{counts.owned_count} owned, {counts.incoming_count} incoming, {counts.outgoing_count} outgoing"
+
+
+def partition_counts_to_json(member: RingMember | None) -> dict[str, int]:
+    """Return the partition counts of a member. They are 0 for a node that only gossips."""
+    names = ("owned_count", "incoming_count", "outgoing_count")
+    return {name: 0 if member is None else getattr(member, name) for name in names}
+
+
+def _is_complete(replica: PartitionReplica) -> bool:
+    return get_enum_name(replica, "state") == "complete"
+
+
+def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
+    """Return the conditions of a sharded cluster that need an operator's attention."""
+    warnings = [f"the queried node has stopped working: {to_single_line(view.failure)}"] if view.failure else []
+    if not view.created:
+        return [*warnings, to_single_line(view.handoff.blocker)]
+    if lost := [entry.partition for entry in view.partitions if entry.lost]:
+        warnings.append(
+            f"LOST: no replica is left of {format_count(len(lost), 'partition')} ({format_partition_numbers(lost)}); "
+            "restore a store that has them, or accept the loss with 'nodetool recreate'"
+        )
+    unreadable_count = sum(
+        not entry.lost and not any(replica.alive and _is_complete(replica) for replica in entry.replicas)
+        for entry in view.partitions
+    )
+    if unreadable_count:
+        warnings.append(f"no live node has a complete copy of {format_count(unreadable_count, 'partition')}")
+    staying = [member for member in view.members if get_enum_name(member, "state") != "leaving"]
+    if len(staying) < view.replication_factor:
+        warnings.append(
+            f"the replication factor is {view.replication_factor}, but each partition has only "
+            f"{format_count(len(staying), 'owner')}"
+        )
+    if lower := sorted(member.endpoint for member in staying if member.replication_factor != view.replication_factor):
+        warnings.append(f"a lower replication factor is configured on {format_endpoints(lower)}; the highest applies")
+    # The blocker would repeat the warning about lost partitions.
+    if view.handoff.blocker and not (lost and "recreate" in view.handoff.blocker):
+        warnings.append(f"the handoff of the queried node is blocked: {to_single_line(view.handoff.blocker)}")
+    return warnings
+
+
+def ring_state_to_json(view: DescribeRingResponse) -> dict[str, Any]:
+    """Return the JSON fields that describe the health of a sharded cluster."""
+    return {
+        "created": view.created,
+        "replication_factor": view.replication_factor,
+        "lost_partitions": [entry.partition for entry in view.partitions if entry.lost],
+        "warnings": list_ring_warnings(view),
+    }
+
+
+def describe_wait(handoff: Handoff) -> str:
+    """Describe what the handoff of a node is doing or waiting for. Return an empty string if that is not known."""
+    if handoff.blocker:
+        return to_single_line(handoff.blocker)
+    if handoff.repair_id:
+        repair_id = escape_unprintable(handoff.repair_id[:SHORT_ID_LENGTH])
+        return f"repair {repair_id} is at {format_percent(handoff.repair_ratio)}"
+    return f"waiting for {format_endpoints(handoff.waits_for)} to receive partitions" if handoff.waits_for else ""
+
+
+def _list_moving_members(view: DescribeRingResponse) -> list[RingMember]:
+    members = (member for member in view.members if view.created and (member.incoming_count or member.outgoing_count))
+    return sorted(members, key=lambda member: address_sort_key(member.endpoint))
+
+
+def format_handoff(view: DescribeRingResponse) -> list[str]:
+    """Format the handoff of the queried node, followed by a table of all members whose partitions are moving."""
+    handoff, wait = view.handoff, describe_wait(view.handoff)
+    state = "blocked" if handoff.blocker else "running" if handoff.incoming_count or handoff.outgoing_count else "idle"
+    fields = {
+        "Handoff": f"stopped: {to_single_line(view.failure)}"
+        if view.failure
+        else f"{state}: {wait}"
+        if wait
+        else state,
+        "Partitions": format_partition_counts(handoff),
+        "Rows streamed": f"{handoff.rows_streamed:,}",
+        "Rows dropped": f"{handoff.rows_dropped:,}",
+    }
+    lines = [format_field(label, value, _LABEL_WIDTH) for label, value in fields.items()]
+    rows = [
+        (
+            escape_unprintable(member.endpoint),
+            f"{get_enum_name(member, 'state')}{'' if member.alive else ', down'}",
+            *map(str, partition_counts_to_json(member).values()),
+        )
+        for member in _list_moving_members(view)
+    ]
+    return [*lines, "", *format_table([("Member", "State", "Owned", "Incoming", "Outgoing"), *rows])] if rows else lines
+
+
+def handoff_to_json(view: DescribeRingResponse) -> dict[str, Any]:
+    """Return the JSON output for the handoff of the queried node."""
+    members = [message_to_dict(member) for member in _list_moving_members(view)]
+    return {**message_to_dict(view.handoff), "failure": view.failure or None, "moving_members": members}
+
+
+def _format_replica(replica: PartitionReplica, addresses: AddressFormatter) -> str:
+    """Format a replica's address, followed by its state unless it is a live and complete owner."""
+    state = get_enum_name(replica, "state")
+    remarks = [] if state == "complete" else ["pending" if state == "none" else str(state)]
+    remarks += [] if replica.alive else ["down"]
+    return addresses.format(replica.endpoint) + (f" ({', '.join(remarks)})" if remarks else "")
+
+
+def _is_settled(partition: Partition) -> bool:
+    return all(replica.owner and replica.alive and _is_complete(replica) for replica in partition.replicas)
+
+
+def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition], addresses: AddressFormatter) -> str:
+    """Format a table with one row for each of ``partitions``, followed by the warnings about the cluster."""
+
+    def join(replicas: Sequence[PartitionReplica], *, owner: bool) -> str:
+        return ", ".join(_format_replica(replica, addresses) for replica in replicas if replica.owner == owner)
+
+    rows = [
+        (
+            str(entry.partition),
+            f"0x{entry.token_range.first:016x}",
+            "LOST: " * entry.lost + join(entry.replicas, owner=True),
+            join(entry.replicas, owner=False),
+        )
+        for entry in partitions
+    ]
+    header = ("Partition", "First token", "Owners", "Previous owners" if any(row[3] for row in rows) else "")
+    lines = [f"Keyspace: {escape_unprintable(view.keyspace)}", f"Replication factor: {view.replication_factor}", ""]
+    lines += format_table([header, *rows]) if rows else ["Every partition is complete on its owners, and they are up."]
+    warnings = [f"Note: {warning}" for warning in list_ring_warnings(view)]
+    return "\n".join(lines + [""] * bool(warnings) + warnings)
+
+
+@node_command(
+    "nodetool ring", "nodetool ring --unsettled", "nodetool ring --output json | jq '.partitions[7].replicas'"
+)
+@click.argument("keyspace", default="")
+@click.option("-u", "--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
+@resolve_option
+def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
+    """Show the owners of each partition of a sharded cluster.
+
+    The primary is listed first. A new owner is pending, enrolling or filling until it has all rows. A previous owner
+    serves reads until then, and is draining until it has dropped the partition.
+    """
+    with connect(options) as node:
+        view = node.call_ring("DescribeRing", keyspace=keyspace)
+    partitions = [entry for entry in view.partitions if not (unsettled and _is_settled(entry))]
+    content = {
+        "keyspace": view.keyspace,
+        **ring_state_to_json(view),
+        "members": [
+            message_to_dict(member)
+            for member in sorted(view.members, key=lambda member: address_sort_key(member.endpoint))
+        ],
+        "partitions": [message_to_dict(entry) for entry in partitions],
+    }
+    addresses = options.create_address_formatter(member.endpoint for member in view.members)
+    options.show(content, format_ring(view, partitions, addresses))
+
+
+@node_command(
+    "nodetool getendpoints user:42",
+    "nodetool getendpoints --hex 00ff",
+    "nodetool getendpoints user:42 --output json | jq .read_endpoints",
+)
+@click.argument("key")
+@click.option("--hex", "is_hex", is_flag=True, help="KEY is in hexadecimal.")
+def getendpoints(options: Options, key: str, *, is_hex: bool) -> None:
+    """Show the nodes that own a key.
+
+    The owners are printed one per line, with the primary first. If the key's partition is moving or an owner is down,
+    the state of each replica is printed to standard error. The exit status is 1 if the partition is lost, or if the
+    cluster has not been created.
+    """  # noqa: DOC501 - This docstring is the --help text.
+    try:
+        key_bytes = bytes.fromhex(key.removeprefix("0x")) if is_hex else os.fsencode(key)
+    except ValueError:
+        raise click.UsageError(f"{key!r} is not a hexadecimal key", click.get_current_context()) from None
+    with connect(options) as node:
+        response = node.call_ring("GetEndpoints", key=key_bytes)
+    partition, replicas = response.partition, response.partition.replicas
+    owners = [replica.endpoint for replica in replicas if replica.owner]
+    content = {
+        "key_hex": key_bytes.hex(),
+        "token": response.token,
+        **message_to_dict(partition),
+        "endpoints": owners,
+        "write_endpoints": [
+            replica.endpoint
+            for replica in replicas
+            if replica.owner or get_enum_name(replica, "state") in {"filling", "complete"}
+        ],
+        "read_endpoints": [replica.endpoint for replica in replicas if _is_complete(replica)],
+    }
+    options.show(content, "\n".join(map(escape_unprintable, owners)))
+    if not response.created:
+        raise NodetoolError("the cluster has not been created, so no node holds this key; see 'nodetool status'")
+    if partition.lost:
+        raise NodetoolError(
+            f"partition {partition.partition} is lost, so no node holds this key; see 'nodetool status'"
+        )
+    if not options.json and not _is_settled(partition):
+        addresses = AddressFormatter((), print_port=True)
+        states = ", ".join(_format_replica(replica, addresses) for replica in replicas)
+        click.echo(f"nodetool: partition {partition.partition} is currently on {states}", err=True)

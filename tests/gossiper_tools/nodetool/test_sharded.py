@@ -1,0 +1,282 @@
+"""Tests of nodetool, the status page and the metrics against real sharded nodes, over gRPC on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+import yaml
+from browser import needs_chromium, open_in_browser
+from certificates import Authority
+from commands import CommandResult, run_nodetool
+from playwright.sync_api import expect
+
+from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode, partition_of
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError
+from gossiper.v1 import admin_pb2, admin_pb2_grpc
+
+TIMEOUT_SECONDS = 90
+KEYS = [b"key%d" % number for number in range(8)]
+
+
+@dataclass
+class Hooks:
+    """An application that records why it stopped serving, and that objects to leaving and removing on request."""
+
+    objects: bool = False
+    reasons: list[str] = field(default_factory=list)
+
+    def check_leave(self) -> None:
+        if self.objects:
+            raise LifecycleError("the application objects")
+
+    check_remove = check_leave
+
+    async def stop_serving(self, reason: str) -> None:
+        self.reasons.append(reason)
+
+
+@dataclass
+class Cluster:
+    capsys: pytest.CaptureFixture[str]
+    nodes: list[ShardedNode] = field(default_factory=list)
+    hooks: Hooks = field(default_factory=Hooks)
+
+    async def add(self, replication_factor: int, **settings: Any) -> ShardedNode:
+        config = GossipConfig.local(seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1]))
+        node = ShardedNode(
+            AsyncGossiper(replace(config, **settings)),
+            MemoryRowStore(),
+            replication_factor=replication_factor,
+            config=RepairConfig(version_at=lambda seconds: int(seconds * 1e6)),
+            schedule=SchedulerSettings(enabled=False),
+            listen_admin="127.0.0.1:0",
+            listen_web="127.0.0.1:0",
+            application=self.hooks,
+        )
+        await node.start()
+        self.nodes.append(node)
+        return node
+
+    async def start(self, count: int, replication_factor: int, **settings: Any) -> list[ShardedNode]:
+        """Grow to ``count`` nodes, wait for the handoff, and write every key to its owners."""
+        while len(self.nodes) < count:
+            await self.add(replication_factor, **settings)
+        await self.settle()
+        for key in KEYS:
+            row = Row(key, int(time.time() * 1e6), b"value")
+            for node in self.nodes:
+                if node.gossiper.endpoint in node.replicas(key):
+                    await node.apply([row])
+        return list(self.nodes)
+
+    async def settle(self) -> None:
+        nodes = self.nodes
+        await wait_until(
+            lambda: (
+                len(nodes[0].roster.members) == len(nodes)
+                and all(node.roster == nodes[0].roster and node.status().is_idle for node in nodes)
+            )
+        )
+
+    async def stop(self, node: ShardedNode) -> None:
+        host_id = node.gossiper.host_id
+        self.nodes.remove(node)
+        await node.stop()
+        await wait_until(lambda: not any(other.is_member_alive(host_id) for other in self.nodes))
+
+    async def run(self, node: ShardedNode, *arguments: str) -> CommandResult:
+        return await run_nodetool(self.capsys, *arguments, port=get_port(node))
+
+    async def query(self, node: ShardedNode, *arguments: str) -> dict[str, Any]:
+        return (await self.run(node, *arguments, "--output", "json")).json
+
+
+def get_port(node: ShardedNode) -> str:
+    return str(node.admin_address).rpartition(":")[2]
+
+
+def read_gauge(node: ShardedNode, name: str) -> float | None:
+    return dict(node.gossiper.metrics.snapshot()).get(f'{name}{{keyspace="default"}}')
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        while not condition():
+            await asyncio.sleep(0.05)
+
+
+@pytest.fixture
+async def cluster(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Cluster]:
+    started = Cluster(capsys)
+    yield started
+    await asyncio.gather(*(node.stop() for node in started.nodes))
+
+
+async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) -> None:
+    node = await cluster.add(2)
+    assert "has not been created: waiting for 2 nodes" in (await cluster.run(node, "status")).out
+    (await cluster.run(node, "getendpoints", "key0")).assert_error(1, "not been created")
+    nodes = await cluster.start(3, 2)
+
+    keys = {partition_of(key): key for key in (b"%d" % number for number in range(4000))}
+    owners = [node.replicas(keys[partition]) for partition in range(256)]
+    counts = Counter(endpoint for endpoints in owners for endpoint in endpoints)
+    await wait_until(lambda: all(view.get("LOAD") for view in node.gossiper.members()))
+    status = await cluster.query(node, "status")
+    assert {entry["endpoint"]: entry["owns_ratio"] * 256 for entry in status["nodes"]} == counts
+    assert {(entry["status"], entry["load_bytes"] is None) for entry in status["nodes"]} == {("UN", False)}
+    assert (status["replication_factor"], status["warnings"]) == (2, [])
+    ring = await cluster.query(node, "ring")
+    assert [tuple(replica["endpoint"] for replica in entry["replicas"]) for entry in ring["partitions"]] == owners
+    assert (await cluster.query(node, "ring", "--unsettled"))["partitions"] == []
+    assert "Replication factor: 2" in (await cluster.run(node, "describecluster")).out
+    assert f": {counts[node.gossiper.endpoint]} owned, 0 incoming" in (await cluster.run(node, "info")).out
+    assert read_gauge(node, "antientropy_partitions_owned") == counts[node.gossiper.endpoint]
+    assert (await cluster.query(node, "cleanup"))["rows_dropped"] == 0
+    (await cluster.run(node, "ring", "other")).assert_error(2, "unknown keyspace")
+    for key in KEYS:
+        holders = {other.gossiper.endpoint for other in nodes if other.store.get(key)}  # type: ignore[attr-defined]
+        assert set((await cluster.run(node, "getendpoints", "--hex", key.hex())).out.split()) == holders
+
+    span = ("repair", "-st", "0", "-et", hex((64 << 56) - 1))
+    result = await cluster.run(node, *span, "--output", "json")
+    unheld = result.json["unheld_ranges"]
+    assert (result.status, result.json["outcome"]) == (4, "partial")
+    assert [
+        partition for part in unheld for partition in range(part["first_token"] >> 56, (part["last_token"] >> 56) + 1)
+    ] == [partition for partition in range(64) if node.gossiper.endpoint not in owners[partition]]
+    assert f"-st 0x{unheld[-1]['first_token']:016x} " in (await cluster.run(node, *span, "-v")).out
+    assert (await cluster.run(node, *span, "-pr")).status == 0
+
+
+async def test_decommission_hands_off_first_and_reports_success_although_the_node_stops(cluster: Cluster) -> None:
+    node, other = await cluster.start(2, 1)
+    async with grpc.aio.insecure_channel(str(node.admin_address)) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="hand off"):
+            await admin_pb2_grpc.GossipAdminServiceStub(channel).Leave(
+                admin_pb2.LeaveRequest(timeout_seconds=1, force=True), timeout=TIMEOUT_SECONDS
+            )
+    (await cluster.run(node, "assassinate", "--force", other.gossiper.endpoint)).assert_error(1, "removenode")
+    (await cluster.run(node, "removenode", "--force", other.gossiper.host_id)).assert_error(1, "alive")
+    cluster.hooks.objects = True
+    (await cluster.run(node, "decommission")).assert_error(1, "application objects")
+
+    async def exit_after_leaving() -> None:
+        await node.wait_stopped()
+        await node.stop()
+
+    result, _ = await asyncio.gather(cluster.run(node, "decommission", "--force"), exit_after_leaving())
+    assert (result.status, result.err) == (0, "")
+    assert result.out.endswith("Left the cluster: confirmed by 1 of 1 live peers\n")
+    assert (node.store.row_count, other.store.row_count, cluster.hooks.reasons) == (0, len(KEYS), ["leaving"])
+    (await cluster.run(other, "decommission", "--force")).assert_error(1, "last node")
+
+
+@pytest.mark.process
+async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be_cancelled(cluster: Cluster) -> None:
+    node, dead = await cluster.start(2, 1)
+    endpoint = dead.gossiper.endpoint
+    await cluster.stop(dead)
+    command = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", get_port(node), "decommission")
+    process = await asyncio.create_subprocess_exec(*command, stdout=-1, stderr=-1)
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            await process.stdout.readuntil(endpoint.encode())
+    finally:
+        process.send_signal(signal.SIGINT)
+        _, error = await process.communicate()
+    CommandResult(process.returncode or 0, "", error.decode()).assert_error(130, "continues", "--cancel")
+
+    assert {entry["status"] for entry in (await cluster.query(node, "status"))["nodes"]} == {"UL", "DM"}
+    assert re.search(f"Mode: LEAVING\n\nHandoff +: blocked: .*{endpoint}", (await cluster.run(node, "netstats")).out)
+    (await cluster.run(node, "cleanup", "--handoff-timeout", "1")).assert_error(1, "timed out")
+    await wait_until(lambda: read_gauge(node, "antientropy_handoff_blocked"))
+    assert read_gauge(node, "antientropy_partitions_outgoing") == node.status().outgoing > 0
+    assert (await cluster.query(node, "decommission", "--cancel"))["changed"]
+    assert not (await cluster.query(node, "decommission", "--cancel"))["changed"]
+    await wait_until(lambda: node.status().is_idle and not read_gauge(node, "antientropy_handoff_blocked"))
+
+
+async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recreated(cluster: Cluster) -> None:
+    node, dead = await cluster.start(2, 1, forget_seconds=1)
+    host_id, endpoint, lost_count = dead.gossiper.host_id, dead.gossiper.endpoint, dead.status().owned
+    await cluster.stop(dead)
+    await wait_until(lambda: node.gossiper.member(endpoint) is None)
+    status = await cluster.run(node, "status")
+    assert re.search(f"\nDN  {endpoint} .* {lost_count} .*{host_id}", status.out)
+    assert f"no live node has a complete copy of {lost_count} partitions" in status.out
+    assert "Unreachable: 1" in (await cluster.run(node, "describecluster")).out
+
+    (await cluster.run(node, "removenode", host_id[:8])).assert_error(1, "loss of rows")
+    cluster.hooks.objects = True
+    (await cluster.run(node, "removenode", host_id[:8])).assert_error(1, "application objects")
+    assert (await cluster.query(node, "removenode", "--force", host_id[:8])) == {
+        "endpoint": endpoint,
+        "host_id": host_id,
+    }
+
+    assert f"LOST: no replica is left of {lost_count} partitions" in (await cluster.run(node, "status")).out
+    await wait_until(lambda: read_gauge(node, "antientropy_partitions_lost") == lost_count)
+    rules = yaml.safe_load((Path(__file__).parents[3] / "docs/monitoring/alerts.yml").read_text())
+    (group,) = (group for group in rules["groups"] if group["name"] == "sharding")
+    assert all(read_gauge(node, re.findall(r"antientropy_\w+", rule["expr"])[0]) for rule in group["rules"])
+    (await cluster.run(node, "recreate")).assert_error(2, "--yes")
+    assert await node.recreate_lost_partitions([]) == 0
+    assert await cluster.query(node, "recreate", "--yes") == {"recreated_count": lost_count, "lost_count": 0}
+    assert (await cluster.query(node, "status"))["warnings"] == []
+
+
+@pytest.mark.parametrize("forget_seconds", [0, 1])
+async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Path, forget_seconds: int) -> None:
+    authority = Authority(tmp_path, "test")
+    node, dead = [await cluster.add(2, tls=authority.issue(name), forget_seconds=forget_seconds) for name in "ab"]
+    host_id, endpoint = dead.gossiper.host_id, dead.gossiper.endpoint
+    await cluster.settle()
+    await cluster.stop(dead)
+    await wait_until(lambda: not forget_seconds or node.gossiper.member(endpoint) is None)
+    arguments = ("--tls", str(authority.issue("alice", "operator")), "removenode", host_id[:8])
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        while True:  # Gossip rejects the removal of a member that was alive a moment ago.
+            with pytest.raises((ClusterError, LifecycleError)) as rejection:
+                await node.remove(host_id, force=True)
+            if "operator" in str(rejection.value):
+                break
+            await asyncio.sleep(0.1)
+    assert (await cluster.run(node, *arguments)).status == 0
+    assert host_id not in node.roster.members
+
+
+@pytest.mark.process
+@needs_chromium
+async def test_page_shows_partitions_and_follows_a_handoff(cluster: Cluster) -> None:
+    (node,) = await cluster.start(1, 1)
+    loop = asyncio.get_running_loop()
+
+    def watch() -> None:
+        with open_in_browser(f"http://{node.web_address}", viewport={"width": 390, "height": 844}) as page:
+            expect(page.locator("#holders .detail")).to_have_text(["owns 256 (100%)"])
+            other = asyncio.run_coroutine_threadsafe(cluster.add(1), loop).result()
+            expect(page.locator("#holders .detail")).to_have_text([re.compile(r"^owns \d+ \(\d+%\)$")] * 2)
+            widths = page.locator("#holders rect.c").evaluate_all("all => all.map(rect => rect.width.baseVal.value)")
+            assert sum(widths) == 256
+            asyncio.run_coroutine_threadsafe(cluster.stop(other), loop).result()
+            with pytest.raises(ClusterError, match="timed out"):
+                asyncio.run_coroutine_threadsafe(node.decommission(timeout_seconds=0.01), loop).result()
+            expect(page.locator("#holders")).to_contain_text(re.compile(r"leaving, owns 0 \(0%\), \d+ out"))
+            expect(page.locator("#ring-warning")).to_contain_text("members that are down")
+            expect(page.locator("#events")).to_contain_text("is handing off all of its partitions")
+            assert page.evaluate("document.documentElement.scrollWidth") == 390
+
+    await asyncio.to_thread(watch)
