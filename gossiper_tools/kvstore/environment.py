@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
-from random import Random
-from typing import Final
+from typing import Any
 
 import grpc
 
-from antientropy.config import RepairConfig
+from antientropy.cluster.node import ReplicaNode
 from antientropy.membership import Membership
-from antientropy.service import RepairService
 from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.core.endpoints import canonical_endpoint, is_port
+from gossiper.core.endpoints import canonical_endpoint
 from gossiper_tools.kvstore.bootstrap import NodeStore
-from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
+from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.errors import StartError
-from gossiper_tools.kvstore.limits import ADMIN_RPCS_MAX, CLIENT_RPCS_MAX
+from gossiper_tools.kvstore.limits import CLIENT_RPCS_MAX
 from gossiper_tools.kvstore.peers import ReplicaService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.rpc.admission import OnMalformed
@@ -31,13 +29,6 @@ from peerkit.tls.credentials import CLIENT, OPERATOR
 ServiceRegistrar = Callable[[grpc.aio.Server], None]
 #: A coroutine function that stops a listener.
 StopCallback = Callable[[], Awaitable[None]]
-
-#: The concurrency limit, the permitted roles and the connection options of each listener. Admin connections have no
-#: maximum age, because an operator may follow a repair for days.
-_LISTENER_SETTINGS: Final[Mapping[str, tuple[int, Sequence[str], Mapping[str, int]]]] = {
-    "clients": (CLIENT_RPCS_MAX, (CLIENT, OPERATOR), CONNECTION_AGE_OPTIONS),
-    "admin": (ADMIN_RPCS_MAX, (OPERATOR,), {}),
-}
 
 
 class Environment:
@@ -51,7 +42,6 @@ class Environment:
 
     def __init__(self, *, wall_clock: Callable[[], float] = time.time) -> None:
         self._wall_clock = wall_clock
-        self.random = Random()  # noqa: S311 - only used for jitter
 
     def wall_clock(self) -> float:
         """Return the current time in seconds since the epoch."""
@@ -69,28 +59,29 @@ class Environment:
         """
         return LmdbRowStore(config.data_dir / "rows", map_bytes_max=config.map_bytes_max)
 
-    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
-        """Create, but do not start, a gossiper whose listener also serves the replica and repair services."""
+    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService) -> AsyncGossiper:
+        """Create, but do not start, a gossiper whose listener also serves the replica service."""
         # The gossiper can share the node's event loop: every client request involves peers, and the loop rarely blocks.
-        return AsyncGossiper(config, services=[replicas.register, repair.register], own_thread=False)
+        return AsyncGossiper(config, services=[replicas.register], own_thread=False)
 
     def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
         """Create the transport for calls to the ``ReplicaService`` of other nodes."""
         return ReplicaTransport(config.credentials())
 
-    def create_repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
-        """Create the repair service without starting it."""
-        return RepairService({KEYSPACE: store}, membership, config, clock=self._wall_clock)
+    def create_replica_node(
+        self, gossiper: AsyncGossiper, store: RowStore, membership: Membership, **options: Any
+    ) -> ReplicaNode:
+        """Create, but do not start, the node that runs gossip, repair and administration with these ``options``."""
+        return ReplicaNode(gossiper, store, membership, clock=self._wall_clock, **options)
 
     async def listen(
-        self, name: str, config: KvStoreConfig, services: Sequence[ServiceRegistrar], on_malformed: OnMalformed
+        self, config: KvStoreConfig, register: ServiceRegistrar, on_malformed: OnMalformed
     ) -> tuple[str, StopCallback]:
-        """Start a gRPC listener.
+        """Start the gRPC listener for clients.
 
         Args:
-            name: The listener to start, either ``clients`` or ``admin``.
             config: The node's settings, which contain the address to listen on.
-            services: Functions that register the services to serve.
+            register: A function that registers the services to serve.
             on_malformed: Called with the method name whenever a request cannot be parsed.
 
         Returns:
@@ -99,14 +90,18 @@ class Environment:
         Raises:
             StartError: The port is in use, or the address does not belong to this machine.
         """
-        address, tls = getattr(config, f"listen_{name}"), config.credentials()
-        calls_max, roles, options = _LISTENER_SETTINGS[name]
-        server = new_server(calls_max=calls_max, tls=tls, roles=roles, on_malformed=on_malformed, **options)
-        for register in services:
-            register(server)
+        tls = config.credentials()
+        server = new_server(
+            calls_max=CLIENT_RPCS_MAX,
+            tls=tls,
+            roles=(CLIENT, OPERATOR),
+            on_malformed=on_malformed,
+            **CONNECTION_AGE_OPTIONS,
+        )
+        register(server)
         try:
-            bound_address = await listen(server, address if is_port(address) else canonical_endpoint(address), tls)
+            bound_address = await listen(server, canonical_endpoint(config.listen_clients), tls)
         except ListenError as error:
-            raise StartError(f"{error} (see --listen-{name})") from None
+            raise StartError(f"{error} (see --listen-clients)") from None
         await server.start()
         return bound_address, partial(stop_server, server, config.shutdown_grace_seconds)

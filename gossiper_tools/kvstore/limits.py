@@ -40,8 +40,6 @@ CLIENT_RPCS_MAX: Final = 512
 #: The maximum number of concurrent scans, in total and per client host. A scan holds 6 MB while its client is stalled.
 SCANS_MAX: Final = 16
 SCANS_PER_HOST_MAX: Final = 8
-#: The maximum number of concurrent admin calls. Only operators' tools make them, so there are few.
-ADMIN_RPCS_MAX: Final = 32
 #: The default size limit of the row store. It can be generous, because LMDB reserves address space, not disk space.
 MAP_BYTES_DEFAULT: Final = 16 * 1024**3
 #: The smallest allowed size limit. Below this, LMDB has no space for its own tables.
@@ -58,7 +56,7 @@ DISK_RECOVERY_SECONDS: Final = 10.0
 REASON_LENGTH_MAX: Final = 200
 #: The interval at which a node checks for state changes to publish.
 ANNOUNCE_INTERVAL_SECONDS: Final = 1.0
-#: The default time between repairs of a range. Checking replicas that are in sync costs one round trip and 100 bytes,
+#: The default time between repairs of a range. Checking replicas that are in sync costs two small round trips,
 #: so repairs can run hourly, and a node soon catches up on missed writes.
 REPAIR_PERIOD_SECONDS: Final = 3_600.0
 #: The time that a bootstrapping node waits for replicas that are down, which may hold the only copies of some rows.

@@ -1,23 +1,27 @@
-"""The key-value store node, which starts and stops the store, the gossiper, the repair service and the listeners.
+"""The key-value store node, which starts and stops the store, the replica node and the listener for clients.
 
 This module shows how an application embeds the two libraries. Start reading at :meth:`KvStoreNode._start`.
 """
 
 from __future__ import annotations
 
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
 import asyncio
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final, Self
 
-from antientropy.admin import RepairAdmin, build_repair_overview
-from antientropy.errors import AntiEntropyError, StoreClosedError, StoreError, StoreInUseError
-from antientropy.metrics import TEXTS as REPAIR_TEXTS
+import grpc.aio
+
+from antientropy.cluster.node import ReplicaNode
+from antientropy.errors import AntiEntropyError, ClusterError, StoreClosedError, StoreError, StoreInUseError
 from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
-from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from gossiper import (
     ApplicationState,
@@ -30,14 +34,13 @@ from gossiper import (
     NotRunningError,
     Status,
 )
-from gossiper.admin import GossipAdmin
-from gossiper.core.endpoints import format_endpoint, is_port, parse_endpoint
+from gossiper.core.endpoints import canonical_endpoint, format_endpoint, is_port, parse_endpoint
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
-from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
+from gossiper_tools.kvstore.config import KEYSPACE, ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
-from gossiper_tools.kvstore.environment import Environment, ServiceRegistrar
+from gossiper_tools.kvstore.environment import Environment
 from gossiper_tools.kvstore.errors import NotEnoughReplicasError, StartError
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, parse_complete_until, token_for_host
 from gossiper_tools.kvstore.peers import RemoteReplica, ReplicaService
@@ -46,7 +49,6 @@ from gossiper_tools.kvstore.service import KeyValueService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
-from peerkit.rpc.channels import ListenError, is_loopback
 from peerkit.rpc.health import add_health_and_reflection
 
 _log = get_logger(__name__)
@@ -148,13 +150,6 @@ class KvStoreNode:
             StartError: A port is in use, the cluster rejected this node, or the data directory is full, read-only,
                 damaged or used by another process.
         """
-        admin = self.config.listen_admin
-        if self.config.tls is None and not is_port(admin) and not is_loopback(parse_endpoint(admin)[0]):
-            _log.warning(
-                "listen_admin is %s without TLS, so anyone who can connect can administer this node; set tls, or "
-                "listen on 127.0.0.1",
-                admin,
-            )
         try:
             await self._start(on_locked)
         except BaseException as error:
@@ -175,47 +170,23 @@ class KvStoreNode:
         replica = LocalReplica(store, bootstrap)
         self._exit_stack.push_async_callback(replica.close)
 
-        # Start gossip and repair, which share the gossiper's listener.
-        repair = self.repair = self._environment.create_repair_service(store, self.membership, config.repair_config())
-        self._exit_stack.push_async_callback(repair.stop)
-        self._replica_service = ReplicaService(cluster_name=config.cluster_name, replica=replica)
-        gossiper = await self._start_gossiper(self._replica_service)
-        await self._initialize_bootstrap(bootstrap)
-        gossiper.metrics.add_source(partial(_collect_samples, store, replica), metrics.TEXTS)
-        gossiper.metrics.add_source(repair.metrics.samples, REPAIR_TEXTS)
-        await repair.start()
-        scheduler = RepairScheduler(
-            repair,
-            config.scheduler_settings(),
-            self.membership,
-            metrics=repair.metrics,
-            random=self._environment.random,
-            clock=self._environment.wall_clock,
-        )
-
-        # Start the listeners for clients and operators.
+        # Start gossip, repair and the listeners for operators.
         transport = self._environment.create_replica_transport(config)
         self._exit_stack.push_async_callback(transport.close)
-        replicas: dict[str, Replica] = {gossiper.endpoint: replica}
-        coordinator = self.coordinator = Coordinator(
-            local_endpoint=gossiper.endpoint,
-            get_placement=self.membership.placement,
-            get_replica=lambda endpoint: (
-                replicas.get(endpoint) or replicas.setdefault(endpoint, RemoteReplica(endpoint, transport, config))
-            ),
-            wall_clock=self._environment.wall_clock,
-            write_timeout_seconds=config.write_timeout_seconds,
-            read_timeout_seconds=config.read_timeout_seconds,
-        )
-        self._exit_stack.push_async_callback(coordinator.close)
-        self._service = KeyValueService(coordinator, self.membership.placement, store)
-        clients = await self._listen("clients", [self._service.register], "kvstore.v1.KeyValueService")
-        admin_services = [GossipAdmin(gossiper, self).register, RepairAdmin(repair, scheduler=scheduler).register]
-        admin = await self._listen(
-            "admin", admin_services, "gossiper.v1.GossipAdminService", "antientropy.v1.RepairAdminService"
-        )
-        web = self._serve_page(scheduler)
-        self.addresses = NodeAddresses(peers=gossiper.endpoint, clients=clients, admin=admin, web=web)
+        replica_node = self._create_replica_node(replica, partial(self._prepare_serving, bootstrap, replica, transport))
+        self._exit_stack.push_async_callback(replica_node.stop)
+        gossiper, repair = self.gossiper, self.repair = replica_node.gossiper, replica_node.repair_service
+        try:
+            await replica_node.start()
+        except GossipError as error:
+            raise StartError(str(error)) from None
+        except ClusterError as error:
+            setting, _, reason = str(error).partition(": ")
+            raise StartError(f"{reason} (see --{setting.replace('_', '-')})") from None
+
+        # Start the listener for clients.
+        clients, admin = await self._serve_clients(), replica_node.admin_address or ""
+        self.addresses = NodeAddresses(gossiper.endpoint, clients, admin, replica_node.web_address)
 
         # Announce the node and start the background tasks.
         announcer = self._announcer = Announcer(gossiper, store, replica, bootstrap)
@@ -230,8 +201,6 @@ class KvStoreNode:
         self._exit_stack.push_async_callback(_cancel_all, self._background_tasks)
         self._event_task = asyncio.create_task(self._watch_events(gossiper, transport), name="kvstore-events")
         self._exit_stack.push_async_callback(_cancel_all, [self._event_task])
-        await scheduler.start()
-        self._exit_stack.push_async_callback(scheduler.stop)
         _log.info("ready: peers %s, clients %s, admin %s, %d rows", gossiper.endpoint, clients, admin, store.row_count)
 
     async def _open_store(self) -> NodeStore:
@@ -245,21 +214,46 @@ class KvStoreNode:
         self._exit_stack.callback(store.close)
         return store
 
-    async def _start_gossiper(self, replicas: ReplicaService) -> AsyncGossiper:
+    def _create_replica_node(self, replica: LocalReplica, on_joined: Callable[[], Awaitable[None]]) -> ReplicaNode:
+        config, admin = self.config, self.config.listen_admin
         states = {
             ApplicationState.SCHEMA.value: SCHEMA_VERSION,
             ApplicationState.LOAD.value: str(float(self.store.stored_bytes)),
             ApplicationState.RPC_READY.value: "false",
         }
-        gossiper = self.gossiper = self._environment.create_gossiper(
-            self.config.gossip_config(metadata=states), replicas, self.repair
+        self._replica_service = ReplicaService(cluster_name=config.cluster_name, replica=replica)
+        return self._environment.create_replica_node(
+            self._environment.create_gossiper(config.gossip_config(metadata=states), self._replica_service),
+            self.store,
+            self.membership,
+            keyspace=KEYSPACE,
+            config=config.repair_config(),
+            schedule=config.scheduler_settings(),
+            listen_admin=admin if is_port(admin) else canonical_endpoint(admin),
+            listen_web=config.listen_web,
+            application=self,
+            on_joined=on_joined,
+            on_malformed=self._count_malformed,
         )
-        try:
-            await gossiper.start()
-        except GossipError as error:
-            raise StartError(str(error)) from None
-        self._exit_stack.push_async_callback(gossiper.stop)
-        return gossiper
+
+    async def _prepare_serving(self, bootstrap: Bootstrap, replica: LocalReplica, transport: ReplicaTransport) -> None:
+        """Create the coordinator and the client service, before repair starts and before an operator can drain."""
+        config, endpoint = self.config, self.gossiper.endpoint
+        await self._initialize_bootstrap(bootstrap)
+        self.gossiper.metrics.add_source(partial(_collect_samples, self.store, replica), metrics.TEXTS)
+        replicas: dict[str, Replica] = {endpoint: replica}
+        self.coordinator = Coordinator(
+            local_endpoint=endpoint,
+            get_placement=self.membership.placement,
+            get_replica=lambda peer: (
+                replicas.get(peer) or replicas.setdefault(peer, RemoteReplica(peer, transport, config))
+            ),
+            wall_clock=self._environment.wall_clock,
+            write_timeout_seconds=config.write_timeout_seconds,
+            read_timeout_seconds=config.read_timeout_seconds,
+        )
+        self._exit_stack.push_async_callback(self.coordinator.close)
+        self._service = KeyValueService(self.coordinator, self.membership.placement, self.store)
 
     async def _initialize_bootstrap(self, bootstrap: Bootstrap) -> None:
         """Determine whether this node is missing rows. This must happen before any client can write."""
@@ -273,34 +267,17 @@ class KvStoreNode:
             is_replacement=gossiper.previous_generation == gossiper.generation,
         )
 
-    async def _listen(self, name: str, services: Iterable[ServiceRegistrar], *service_names: str) -> str:
-        """Start a listener and return its bound address."""
-        services = [
-            *services,
-            lambda server: add_health_and_reflection(server, self.gossiper.not_ready_reason, *service_names),
-        ]
-        address, stop = await self._environment.listen(name, self.config, services, self._count_malformed)
+    async def _serve_clients(self) -> str:
+        """Start the listener for clients and return its bound address."""
+
+        def register(server: grpc.aio.Server) -> None:
+            if self._service is not None:
+                self._service.register(server)
+            add_health_and_reflection(server, self.gossiper.not_ready_reason, "kvstore.v1.KeyValueService")
+
+        address, stop = await self._environment.listen(self.config, register, self._count_malformed)
         self._exit_stack.push_async_callback(stop)
         return address
-
-    def _serve_page(self, scheduler: RepairScheduler) -> str | None:
-        """Start serving the status page and return its address, or return None if the page is disabled."""
-        if self.config.listen_web is None:
-            return None
-        from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
-        from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
-
-        loop = asyncio.get_running_loop()
-
-        def repairs() -> object:
-            return asyncio.run_coroutine_threadsafe(build_repair_overview(self.repair, scheduler), loop).result()
-
-        try:
-            listener = WebListener(WebPage(self.gossiper, repairs=repairs), self.config.listen_web)
-        except ListenError as error:
-            raise StartError(f"{error} (see --listen-web)") from None
-        self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
-        return listener.address
 
     def _count_malformed(self, method: str) -> None:
         self.gossiper.metrics.increment("kvstore_malformed_total", method=method)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -14,12 +14,12 @@ from typing import Any, Final, NoReturn, cast
 
 from google.protobuf.message import Message
 
+from antientropy.cluster.node import ReplicaNode
 from antientropy.config import RepairConfig
 from antientropy.core.rows import Row
 from antientropy.errors import StoreClosedError
 from antientropy.membership import Membership
 from antientropy.replica.indexed import Replica
-from antientropy.service import RepairService
 from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
@@ -27,7 +27,7 @@ from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryTransport
 from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, NO_OWNER
-from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
+from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.environment import Environment, ServiceRegistrar, StopCallback
 from gossiper_tools.kvstore.errors import ERRORS_BY_REASON, KvStoreError, UnreachableError
 from gossiper_tools.kvstore.node import KvStoreNode
@@ -79,7 +79,6 @@ class StoreMachine(Machine, Environment):
         lmdb: bool = False,
     ) -> None:
         super().__init__(number, network, directory, rng, settings)
-        self.random = rng
         self.has_all_rows = True
         """Whether the machine has never lost its rows, or has finished bootstrapping since it did."""
         self.sends_rows = True
@@ -163,8 +162,8 @@ class StoreMachine(Machine, Environment):
         self._handles.append(handle)
         return cast("LmdbRowStore", handle)
 
-    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService, repair: RepairService) -> AsyncGossiper:
-        """Create a gossiper on the simulated network, and register the replication and repair services there."""
+    def create_gossiper(self, config: GossipConfig, replicas: ReplicaService) -> AsyncGossiper:
+        """Create a gossiper on the simulated network, and register the replication service there."""
 
         async def handle_request(method: str, data: bytes, _source: str) -> bytes:
             request = getattr(pb, f"{method}Request").FromString(data)
@@ -172,7 +171,6 @@ class StoreMachine(Machine, Environment):
             return response.SerializeToString()
 
         self.network.serve(self.endpoint, _REPLICATION_SERVICE, handle_request)
-        repair_transport.serve(self.network, self.endpoint, repair.peer_service)
         config = replace(config, random_seed=self.rng.getrandbits(63), host_id=self.host_id)
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
@@ -180,26 +178,31 @@ class StoreMachine(Machine, Environment):
         """Create a replica transport that uses the simulated network."""
         return SimulatedReplicaTransport(self, self._rows)
 
-    def create_repair_service(self, store: RowStore, membership: Membership, config: RepairConfig) -> RepairService:
-        """Create a repair service that uses the simulated network."""
-        return RepairService(
-            {KEYSPACE: SynchronousReplica(store, tree_depth=self.rng.choice([1, 2, 3]))},
+    def create_replica_node(
+        self, gossiper: AsyncGossiper, store: RowStore, membership: Membership, **options: Any
+    ) -> ReplicaNode:
+        """Create a replica node that repairs over the simulated network and has no listener for operators."""
+        node = ReplicaNode(
+            gossiper,
+            SynchronousReplica(store, tree_depth=self.rng.choice([1, 2, 3])),
             membership,
-            config,
             transport=repair_transport.MemoryTransport(self.network, self.endpoint),
             random=Random(self.rng.random()),
             clock=self.wall_clock,
+            **(options | {"listen_admin": None}),
         )
+        repair_transport.serve(self.network, self.endpoint, node.repair_service.peer_service)
+        return node
 
     async def listen(
-        self, name: str, config: KvStoreConfig, services: Sequence[ServiceRegistrar], on_malformed: OnMalformed
+        self, config: KvStoreConfig, register: ServiceRegistrar, on_malformed: OnMalformed
     ) -> tuple[str, StopCallback]:
         """Return a dummy listener, because simulated clients call the node's coordinator directly."""
 
         async def stop() -> None:
             pass
 
-        return f"{name}.{self.endpoint}", stop
+        return f"clients.{self.endpoint}", stop
 
 
 class ShortDelayConfig(KvStoreConfig):

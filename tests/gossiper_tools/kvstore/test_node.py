@@ -135,8 +135,13 @@ async def test_writes_succeed_after_a_clock_jump(tmp_path: Path, hours: int) -> 
         assert stored_row.value == b"Rome"
 
 
+def test_dead_replica_is_never_forgotten_by_a_timer(tmp_path: Path) -> None:
+    for gossip_settings in ({}, {"forget_seconds": 60.0}):
+        assert make_config(tmp_path, gossip=gossip_settings).gossip_config().forget_seconds == 0
+
+
 async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (tmp_path / "file").write_text("not a directory, so startup fails before the wildcard address is bound")
-    with caplog.at_level(logging.WARNING), pytest.raises(StartError):
-        await KvStoreNode(make_config(tmp_path / "file", listen_admin="0.0.0.0:0")).start()
+    # This address is reserved for documentation, so it is never bound.
+    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="see --listen-admin"):
+        await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199")).start()
     assert "without TLS" in caplog.text
