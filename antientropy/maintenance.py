@@ -171,15 +171,13 @@ class Maintenance:
         return removed_count
 
     def _purge_batch(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> int:
-        store, purge_limits = self._replicas[keyspace].store, self._compute_purge_limits(keyspace, local_ranges)
-        purge_watermarks = (
-            self._peer_service.watermarks[keyspace].read().with_purge(purge_limits, self._config.purge).purge_watermarks
-        )
-        removed_count = (
-            store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX)
-            if purge_watermarks.any() and store.tombstone_count
-            else 0
-        )
+        store, watermark_store = self._replicas[keyspace].store, self._peer_service.watermarks[keyspace]
+        if not store.tombstone_count:
+            watermark_store.discard_purge_limits()
+            return 0
+        purge_limits = self._compute_purge_limits(keyspace, local_ranges)
+        purge_watermarks = watermark_store.read().with_purge(purge_limits, self._config.purge).purge_watermarks
+        removed_count = store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX) if purge_watermarks.any() else 0
         if removed_count:
             logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
         return removed_count

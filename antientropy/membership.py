@@ -169,15 +169,26 @@ def _validate_endpoints(local_endpoint: str, other_replicas: Sequence[str]) -> l
 
 @dataclass(frozen=True, slots=True)
 class SelectedRange:
-    """A range that was selected for a repair, together with the peers that participate."""
+    """A range that was selected for a repair, together with the peers that participate.
+
+    :meth:`RepairService.repair` passes such ranges to ``on_repaired``.
+
+    Attributes:
+        token_range: The range. Adjacent ranges of the membership with the same replicas are merged into one.
+        replicas: The endpoints of all replicas of the range, including this node.
+        is_complete: Whether ``replicas`` is known to list every replica.
+        peers: The other replicas that were selected, including those that are down.
+
+    Example:
+        >>> from antientropy import SelectedRange, TokenRange
+        >>> SelectedRange(TokenRange.full(), ("db1:7100", "db2:7100"), is_complete=True, peers=("db2:7100",)).peers
+        ('db2:7100',)
+    """
 
     token_range: TokenRange
     replicas: tuple[str, ...]
-    """The endpoints of all replicas of the range, including this node."""
     is_complete: bool
-    """Whether ``replicas`` is known to list every replica."""
     peers: tuple[str, ...]
-    """The other replicas that were selected, including those that are down."""
 
 
 def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:

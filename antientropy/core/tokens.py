@@ -161,16 +161,21 @@ def ranges_for_nodes(bits: int, nodes: NDArray[np.int64], within: TokenRange) ->
 
 def clip_ranges(ranges: Sequence[TokenRange], within: TokenRange) -> list[TokenRange]:
     """Return the parts of `ranges` that are inside `within`."""
-    return [overlap for part in ranges if (overlap := part.intersection(within)) is not None]
+    first, last = within.first, within.last
+    return [
+        part if first <= part.first and part.last <= last else TokenRange(max(first, part.first), min(last, part.last))
+        for part in ranges
+        if part.first <= last and first <= part.last
+    ]
 
 
 def subtract(token_range: TokenRange, parts: Sequence[TokenRange]) -> list[TokenRange]:
-    """Return what remains of a range after removing `parts`, which must be ascending and disjoint."""
+    """Return what remains of a range after removing `parts`, which must be ascending and may overlap."""
     remainder, first = [], token_range.first
     for part in clip_ranges(parts, token_range):
         if part.first > first:
             remainder.append(TokenRange(first, part.first - 1))
-        first = part.last + 1
+        first = max(first, part.last + 1)
     if first <= token_range.last:
         remainder.append(TokenRange(first, token_range.last))
     return remainder

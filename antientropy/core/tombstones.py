@@ -37,13 +37,14 @@ A repair with *all* replicas of a range runs as of F, the version of its start t
 2. A replica is *stale* if it has a row below another replica's purge watermark, in a bucket where its own repaired
    watermark is below that purge watermark too. The tombstone for such a row may be gone, so the replica is rejected.
    A replica that has no such row raises its write fence, so that it can only receive one from a replica that is not
-   stale.
+   stale. It records the result of this check with its rows, so that the rows that it then receives do not count.
 3. Tombstones below the highest purge watermark of all participants are *expired*, and are excluded from all snapshots.
    Otherwise, replicas that have purged would differ from those that have not, and would get the tombstones back.
 4. The differences are located, and each winner is applied wherever it is missing. The range is *settled* when, for each
    key that still differs, every replica has either the newest row below F or a row at or above F
    (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`). A recent winner alone is not enough, because it does not
-   show which older rows the other replicas lack.
+   show which older rows the other replicas lack. Current rows are sent, never those of a snapshot, which may have had
+   an old row that was overwritten before step 2 could find it.
 5. Once the range is settled with every peer, the coordinator confirms it to all replicas. A replica that has joined
    *that* repair since it last started raises its repaired watermark to F, and adopts the highest purge watermarks of
    all participants.
@@ -103,6 +104,9 @@ The protocol does not protect against:
 
 * a store that loses acknowledged writes;
 * all replicas of a range losing their watermarks at the same time;
+* the loss of a row or tombstone below the purge watermark that only one replica has, because it was away or was
+  restored with an old write fence. Such a tombstone is expired like any other;
+* a repair between a stale replica and a new, empty store while every replica that knows of the purge is absent;
 * an application that uses one store with two different replica sets;
 * a clock that is ahead of the others by more than the propagation delay. The writes of the other nodes are then
   rejected and counted, so they are not lost silently.
@@ -113,6 +117,7 @@ two consecutive repairs within gc_grace (M. Sun, 2025).
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -410,6 +415,17 @@ def counts_as_repaired(replicas: Collection[str], participants: Collection[str],
     return not restricted and set(replicas) <= set(participants)
 
 
+def _join_adjacent(ranges: Sequence[TokenRange]) -> list[TokenRange]:
+    """Return the same tokens as `ranges`, with each run of consecutive ranges as a single one."""
+    spans: list[list[int]] = []
+    for part in ranges:
+        if spans and spans[-1][1] + 1 == part.first:
+            spans[-1][1] = part.last
+        else:
+            spans.append([part.first, part.last])
+    return [TokenRange(first, last) for first, last in spans]
+
+
 def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: Sequence[TokenRange]) -> Versions:
     """Return the version up to which complete sessions have repaired each bucket. Shape (256,).
 
@@ -420,21 +436,23 @@ def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: S
         completed: The range and version of each complete session. Where ranges overlap, the highest version applies.
         local_ranges: The disjoint ranges that this node currently replicates.
     """
+    if not completed:
+        return zero_versions()
+    local_ranges = _join_adjacent(local_ranges)
     ranges = [*local_ranges, *(token_range for token_range, _ in completed)]
     ends = [token for part in ranges for token in (part.first, part.last + 1)]
     # All tokens between two consecutive boundaries belong to the same bucket and the same ranges.
     boundaries = np.unique(
         np.append(BUCKET_FIRST_TOKENS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64))
     )
+    boundary_list = boundaries.tolist()
 
     def find_segments(part: TokenRange) -> slice:
-        first, last = np.searchsorted(boundaries, np.array([part.first, part.last], np.uint64), "right").tolist()
-        return slice(first - 1, last)
+        return slice(bisect_right(boundary_list, part.first) - 1, bisect_right(boundary_list, part.last))
 
     versions = np.zeros(len(boundaries), np.uint64)
-    for token_range, version in completed:
-        covered_segments = find_segments(token_range)
-        versions[covered_segments] = np.maximum(versions[covered_segments], np.uint64(version))
+    for token_range, version in sorted(completed, key=lambda entry: entry[1]):
+        versions[find_segments(token_range)] = version
     is_local = np.zeros(len(boundaries), np.bool_)
     for token_range in local_ranges:
         is_local[find_segments(token_range)] = True
@@ -465,6 +483,10 @@ class RangeVersions:
         self._versions[token_range] = max(version, self._versions.pop(token_range, 0))
         if len(self._versions) > RANGES_PER_REPAIR_MAX:
             del self._versions[next(iter(self._versions))]
+
+    def clear(self) -> None:
+        """Forget all ranges."""
+        self._versions.clear()
 
     def by_bucket(self, local_ranges: Sequence[TokenRange]) -> Versions:
         """Return the version that applies to all tokens of `local_ranges` in each bucket. Shape (256,)."""

@@ -15,6 +15,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.membership import ReplicatedRange, find_overlapping, is_covered
 from antientropy.participant.sessions import SessionRegistry
+from antientropy.participant.validation import wait_briefly_for_index
 from antientropy.rpc import codec
 from antientropy.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
@@ -31,7 +32,7 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     remote_watermarks = tombstones.merge_versions(
         *(codec.decode_purge_watermarks(entry.purge_watermarks, part) for part, entry in entries.items())
     )
-    registry.check_not_in_future(as_of)
+    registry.check_not_in_future(max(as_of, int(remote_watermarks.max())))
 
     local_ranges = registry.membership.ranges(keyspace)
     objections = {
@@ -91,7 +92,7 @@ async def _compute_roots(
 ) -> dict[TokenRange, Root]:
     """Return the root of each range, or nothing if a session must first wait for an index with ``hash_scheme``."""
     replica = registry.replicas[keyspace]
-    if not replica.is_ready:
+    if not (replica.is_ready or await wait_briefly_for_index(replica)):
         return {}
     epoch, roots = await registry.run_in_thread(replica.roots, ranges, purge_watermarks)
     is_comparable = hash_scheme == codec.encode_hash_scheme(hashing.HASH_VERSION, epoch)

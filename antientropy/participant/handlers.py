@@ -312,7 +312,8 @@ class PeerService:
 
     async def unary(self, method: str, request: Message, caller: str) -> Message:
         """Dispatch a unary request to its handler and return the response."""
-        if isinstance(request, pb.HeartbeatRequest) and request.session in self._registry.closed_sessions:
+        closed_sessions = () if self._registry.is_stopped else self._registry.closed_sessions
+        if isinstance(request, pb.HeartbeatRequest) and request.session in closed_sessions:
             # A heartbeat often crosses the request that closes its session, which is not worth a warning.
             self._registry.get(request.session)
         with self._translate_errors(caller):

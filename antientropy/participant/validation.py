@@ -48,6 +48,25 @@ class _RequestRejected(Exception):  # noqa: N818 - this becomes a normal respons
         super().__init__(detail)
 
 
+async def wait_briefly_for_index(replica: Replica) -> bool:
+    """Start building the index of ``replica`` if necessary, and wait up to a second for it.
+
+    Returns:
+        True if the index is ready.
+
+    Raises:
+        StoreError: The rows cannot be read. The next call retries the build.
+    """
+    index_build = asyncio.wrap_future(replica.open_in_background())
+    try:
+        if not (await asyncio.wait({index_build}, timeout=_INDEX_WAIT_SECONDS))[0]:
+            return False
+        index_build.result()
+    finally:
+        index_build.cancel()
+    return True
+
+
 class Validator:
     """Handles Compare requests."""
 
@@ -75,12 +94,8 @@ class Validator:
             StoreError: The rows cannot be read. The next request retries the build.
             _RequestRejected: The index is not ready yet.
         """
-        index_build = asyncio.wrap_future(replica.open_in_background())
-        try:
-            if (await asyncio.wait({index_build}, timeout=_INDEX_WAIT_SECONDS))[0]:
-                return index_build.result()
-        finally:
-            index_build.cancel()
+        if await wait_briefly_for_index(replica):
+            return
         raise _RequestRejected(
             pb.Rejection.KIND_NOT_READY,
             f"{self._registry.membership.local_endpoint} is building its index for {keyspace}, "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,11 +23,17 @@ from antientropy.core.tokens import (
     subtract,
 )
 from antientropy.errors import StaleReplicaError, StoreCorruptError
-from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
+from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, RANGES_PER_REPAIR_MAX
 from antientropy.stores.base import RowStore
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
+
+#: The metadata name of the verified ranges. Each lies within one bucket, and has no live rows below its version except
+#: those that repair delivered after the check.
+_VERIFIED_KEY: Final = "verified"
+#: The maximum number of verified ranges (192 KiB), which is twice the number of ranges in the largest repair.
+_VERIFIED_RANGES_MAX: Final = 2 * RANGES_PER_REPAIR_MAX
 
 
 class WatermarkStore:
@@ -40,8 +47,6 @@ class WatermarkStore:
         self._store = store
         self._lock = threading.Lock()
         self._ledger = tombstones.RepairLedger()
-        self._verified = tombstones.RangeVersions()
-        """The purge watermark below which each range was found to have no rows except from repair."""
         self._has_logged_unowned_rows = False
 
     def read(self) -> tombstones.Watermarks:
@@ -89,7 +94,8 @@ class WatermarkStore:
             if np.array_equal(before.fence, after.fence):
                 return False
             # Repairs in progress relied on the old fence, so they must not be confirmed.
-            self._ledger, self._verified = tombstones.RepairLedger(), tombstones.RangeVersions()
+            self._ledger = tombstones.RepairLedger()
+            self._clear_verified(np.ones(BUCKETS, np.bool_))
             self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
             return True
 
@@ -142,11 +148,20 @@ class WatermarkStore:
         with self._lock:
             return self._ledger.purgeable.by_bucket(local_ranges)
 
+    def discard_purge_limits(self) -> None:
+        """Forget the permissions to purge, because the store has no tombstone to which they apply.
+
+        Otherwise the next delete would raise the purge watermarks, possibly days later. A replica that has joined and
+        been partly filled in the meantime would then look stale.
+        """
+        with self._lock:
+            self._ledger.purgeable.clear()
+
     def inherit(self, sponsors: Sequence[tombstones.Watermarks], buckets: tombstones.Buckets) -> None:
         """Give the empty, closed ``buckets`` the highest watermarks of the replicas that already hold them."""
         with self._lock:
             # Nothing that is known about an earlier tenure applies to the rows that will arrive now.
-            self._verified = tombstones.RangeVersions()
+            self._clear_verified(buckets)
             before = self.read()
             self._write_all(before, before.with_inherited(sponsors, buckets))
 
@@ -157,26 +172,51 @@ class WatermarkStore:
         """
         with self._lock:
             before = self.read()
-            repaired = tombstones.merge_versions(before.repaired, self._verified.by_bucket([token_range]))
-            is_suspect = (repaired < purge_watermarks) & tombstones.overlapping_buckets(token_range)
+            is_suspect = (before.repaired < purge_watermarks) & tombstones.overlapping_buckets(token_range)
             is_stale = np.zeros(BUCKETS, np.bool_)
             if not is_suspect.any():
                 return is_stale
             fence = tombstones.merge_versions(before.fence, np.where(is_suspect, purge_watermarks, np.uint64(0)))
             self._write(tombstones.WRITE_FENCE_KEY, before.fence, fence)
+            verified = self._read_verified()
+            unverified = [
+                (gap, int(purge_watermarks[bucket]))
+                for bucket in np.flatnonzero(is_suspect).tolist()
+                for part in clip_ranges([node_range(BUCKET_LEVEL, bucket)], token_range)
+                for gap in _subtract_verified(part, verified, int(purge_watermarks[bucket]))
+            ]
+            if not unverified:
+                return is_stale
             reader = self._store.read()
             try:
-                for rows in reader.digests(ranges_for_nodes(BUCKET_BITS, np.flatnonzero(is_suspect), token_range)):
-                    is_stale |= tombstones.find_stale_buckets(rows, repaired, purge_watermarks)
+                for rows in reader.digests([part for part, _ in unverified]):
+                    is_stale |= tombstones.find_stale_buckets(rows, before.repaired, purge_watermarks)
                     if is_stale.any():
                         return is_stale
             finally:
                 reader.close()
-            # The old rows that repair is about to deliver must not make this replica look stale in the next pass.
-            for bucket in np.flatnonzero(is_suspect).tolist():
-                for part in clip_ranges([node_range(BUCKET_LEVEL, bucket)], token_range):
-                    self._verified.record(part, int(purge_watermarks[bucket]))
+            # The old rows that repair is about to deliver must not make this replica look stale, even if it restarts
+            # before the range is confirmed. Entries that a repaired watermark has overtaken are no longer needed.
+            added = np.array([(part.first, part.last, version) for part, version in unverified], np.uint64)
+            needed = verified[verified[:, 2] > before.repaired[bucket_of(verified[:, 0])]]
+            self._write_verified(np.concatenate([needed, added])[-_VERIFIED_RANGES_MAX:])
             return is_stale
+
+    def _read_verified(self) -> NDArray[np.uint64]:
+        """Return the first token, last token and version of each verified range. Shape (n, 3)."""
+        data = self._store.read_metadata(_VERIFIED_KEY) or b""
+        # Without these entries, a replica can only be rejected, so ignoring a damaged list is safe.
+        entries = np.frombuffer(b"" if len(data) % 24 else data, ">u8").astype(np.uint64).reshape(-1, 3)
+        return entries[entries[:, 0] <= entries[:, 1]]
+
+    def _write_verified(self, entries: NDArray[np.uint64]) -> None:
+        self._store.write_metadata(_VERIFIED_KEY, entries.astype(">u8").tobytes())
+
+    def _clear_verified(self, buckets: tombstones.Buckets) -> None:
+        entries = self._read_verified()
+        is_cleared = buckets[bucket_of(entries[:, 0])]
+        if is_cleared.any():
+            self._write_verified(entries[~is_cleared])
 
     def _find_buckets_with_unowned_rows(
         self, versions: NDArray[np.uint64], local_ranges: Sequence[TokenRange]
@@ -189,6 +229,7 @@ class WatermarkStore:
         gaps = [
             part
             for gap in subtract(TokenRange.full(), sorted(local_ranges, key=lambda part: part.first))
+            if versions[tombstones.overlapping_buckets(gap)].any()
             for part in ranges_for_nodes(BUCKET_BITS, buckets, gap)
         ]
         if not gaps:
@@ -216,6 +257,13 @@ class WatermarkStore:
     def _write(self, name: str, before: NDArray[np.uint64], after: NDArray[np.uint64]) -> None:
         if not np.array_equal(before, after):
             self._store.write_metadata(name, tombstones.encode_versions(after))
+
+
+def _subtract_verified(token_range: TokenRange, verified: NDArray[np.uint64], version: int) -> list[TokenRange]:
+    """Return the parts of ``token_range`` that have not been verified up to ``version``."""
+    firsts, lasts, versions = verified.T
+    matching = verified[(firsts <= token_range.last) & (lasts >= token_range.first) & (versions >= version)]
+    return list(subtract(token_range, sorted(TokenRange(first, last) for first, last, _ in matching.tolist())))
 
 
 def check_not_stale(
