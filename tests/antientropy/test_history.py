@@ -36,8 +36,6 @@ def make_entry(
     return RepairedRange(
         token_range=token_range,
         replicas=replicas,
-        session=7,
-        acknowledged_version=9,
         repaired_at=repaired_at,
         differences=differences,
     )
@@ -213,8 +211,8 @@ def test_file_format_does_not_change_with_python_names(tmp_path: Path) -> None:
         '"statistics":{"rows_differing":1,"rows_moved":1,"rows_optimal":1,"rows_conflicting":0,"find_bytes":9,'
         '"move_bytes":9,"round_trips":3,"requests":3,"pairs_compared":1,"pairs_equal":0,"strategies":{},'
         '"elapsed_seconds":1.0},"detail":"","mode":"repair","restricted":false}}\n'
-        '{"keyspace":"kv","repaired":{"token_range":{"first":0,"last":9},"replicas":["a","b"],"session":7,'
-        '"acknowledged_version":9,"repaired_at":1.0,"differences":1}}\n'
+        '{"keyspace":"kv","repaired":{"token_range":{"first":0,"last":9},"replicas":["a","b"],'
+        '"repaired_at":1.0,"differences":1}}\n'
     )
     (tmp_path / HISTORY_FILE_NAME).write_text(content)
     history = RepairHistory(tmp_path)

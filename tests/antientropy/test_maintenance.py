@@ -22,8 +22,7 @@ from antientropy import (
     StoreError,
     TokenRange,
 )
-from antientropy.core.tombstones import PurgeMode
-from antientropy.history import RepairedRange
+from antientropy.core.tombstones import Confirmation, PurgeMode, zero_versions
 from antientropy.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper.testing import run
@@ -51,18 +50,16 @@ class Node:
         self.store.apply(rows)
         self.replica = Replica(self.store)
         self.watermarks = WatermarkStore(self.store)
-        self.watermarks.raise_fence(1, FULL, repaired_version)
-        self.watermarks.confirm(1, [FULL])
+        self.repaired_version = repaired_version
+        self.permit_purge(FULL, 0)
         self.now = 1000.0
         self.ranges = [ReplicatedRange(FULL, (B, A), A)]
         self.alive = {A}
-        self.history: list[RepairedRange] | None = []
-        self.permissions: list[tuple[TokenRange, int]] = []
+        self.is_repairing = False
         self.sweep_count = 0
         self.metrics = RepairMetrics()
         participant: Any = SimpleNamespace(
             watermarks={"rows": self.watermarks},
-            get_purge_permissions={"rows": self.permissions}.get,
             close_expired_sessions=self.sweep,
         )
         membership: Any = SimpleNamespace(
@@ -77,8 +74,13 @@ class Node:
             clock=lambda: self.now,
             executor=InlineExecutor(),
             metrics=self.metrics,
-            get_purgeable_ranges=lambda keyspace: {"rows": self.history}[keyspace],
+            is_repairing=lambda keyspace: {"rows": self.is_repairing}[keyspace],
         )
+
+    def permit_purge(self, token_range: TokenRange, version: int) -> None:
+        """Join and confirm a repair that permits purging below `version`."""
+        self.watermarks.join(1, [token_range], self.repaired_version)
+        self.watermarks.confirm(1, [Confirmation(token_range, version, zero_versions())], [FULL])
 
     async def sweep(self) -> None:
         self.sweep_count += 1
@@ -103,17 +105,6 @@ class Node:
         return self.metrics.value(f"antientropy_scrub_{name}_total", keyspace="rows")
 
 
-def make_repaired_range(token_range: TokenRange, version: int, replicas: tuple[str, ...] = (A, B)) -> RepairedRange:
-    return RepairedRange(
-        token_range=token_range,
-        replicas=replicas,
-        session=1,
-        acknowledged_version=version,
-        repaired_at=0.0,
-        differences=0,
-    )
-
-
 def test_nothing_is_purged_without_a_complete_repair() -> None:
     assert Node().purge() == []
 
@@ -121,49 +112,51 @@ def test_nothing_is_purged_without_a_complete_repair() -> None:
 def test_tombstones_below_the_acknowledged_version_are_purged_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(antientropy.maintenance, "PURGE_ROWS_PER_SLICE_MAX", 3)
     node = Node()
-    node.history = [make_repaired_range(FULL, 21)]
+    node.permit_purge(FULL, 21)
     assert node.purge() == TOMBSTONES[:20]
 
 
 def test_purge_is_limited_to_the_repaired_range() -> None:
     node = Node()
     node.ranges = [ReplicatedRange(LOWER, (A, B), A), ReplicatedRange(UPPER, (A, B), A)]
-    node.history = [make_repaired_range(LOWER, 100)]
+    node.permit_purge(LOWER, 100)
     assert node.purge() == [row for row in TOMBSTONES if row.token <= LOWER.last] != []
 
 
-def test_repair_counts_only_where_the_replica_set_is_unchanged() -> None:
-    node = Node()
-    node.ranges = [ReplicatedRange(LOWER, (A, B, C), A), ReplicatedRange(UPPER, (A, B), A)]
-    node.history = [make_repaired_range(FULL, 100)]
-    assert node.purge() == [row for row in TOMBSTONES if row.token >= UPPER.first] != []
+def test_bucket_is_not_purged_if_the_node_holds_tokens_of_it_that_were_not_repaired() -> None:
+    node, token = Node(), TOMBSTONES[0].token
+    node.permit_purge(TokenRange(0, token), 100)
+    assert node.purge() == [row for row in TOMBSTONES if row.token >> 56 < token >> 56]
 
 
 def test_coordinators_permission_is_capped_by_the_local_repaired_version() -> None:
     node = Node(repaired_version=11)
-    node.permissions.append((FULL, 100))
+    node.permit_purge(FULL, 100)
     assert node.purge() == TOMBSTONES[:10]
 
 
 def test_nothing_is_purged_during_a_repair() -> None:
     node = Node()
-    node.permissions.append((FULL, 100))
-    node.history = None
+    node.permit_purge(FULL, 100)
+    node.is_repairing = True
     assert node.purge() == []
 
 
 @pytest.mark.parametrize(("mode", "count"), [(PurgeMode.TIME, 30), (PurgeMode.REPAIR, 5), (PurgeMode.NEVER, 0)])
 def test_purge_mode_selects_the_rule(mode: PurgeMode, count: int) -> None:
     node = Node(repaired_version=20, purge=mode, gc_grace_seconds=969)
-    node.history = [make_repaired_range(FULL, 6)]
+    node.permit_purge(FULL, 6)
     assert node.purge() == TOMBSTONES[:count]
 
 
 def test_purge_watermark_is_not_raised_without_tombstones() -> None:
     node = Node(rows=[Row(b"key", 1, b"value")])
-    node.history = [make_repaired_range(FULL, 50)]
+    node.permit_purge(FULL, 50)
     assert run(node.maintenance.purge("rows")) == 0
     assert not node.watermarks.read().purge_watermarks.any()
+    node.store.apply([Row(b"key", 900, b"", deleted=True)])
+    assert run(node.maintenance.purge("rows")) == 0
+    assert not node.watermarks.read().purge_watermarks.any(), "a later delete must not revive the permission"
 
 
 @pytest.mark.parametrize(("fence", "expected"), [(1060, 1060), (1061, 100)])
@@ -171,7 +164,7 @@ def test_fence_more_than_a_minute_ahead_is_withdrawn(
     fence: int, expected: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = Node()
-    node.watermarks.raise_fence(2, FULL, fence)
+    node.watermarks.join(2, [FULL], fence)
     node.purge()
     assert set(node.watermarks.read().fence.tolist()) == {expected}
     assert len(caplog.records) == (fence != expected)
@@ -195,13 +188,13 @@ def test_start_records_the_creation_of_an_empty_store_and_builds_the_index(
 ) -> None:
     node = Node(repaired_version=0, rows=[], **settings)
     node.run_for(1)
-    assert (node.watermarks.read_repaired_version(FULL), node.replica.is_ready, caplog.records) == (expected, True, [])
+    assert (node.watermarks.read().repaired.min(), node.replica.is_ready, caplog.records) == (expected, True, [])
 
 
 @pytest.mark.parametrize(("seconds", "tombstone_count", "sweep_count"), [(9.9, 40, 3), (12.1, 0, 4)])
 def test_purge_and_sweep_run_periodically(seconds: float, tombstone_count: int, sweep_count: int) -> None:
     node = Node(scrub_period_seconds=0)
-    node.permissions.append((FULL, 100))
+    node.permit_purge(FULL, 100)
     node.run_for(seconds)
     assert (node.store.tombstone_count, node.sweep_count) == (tombstone_count, sweep_count)
     assert node.store.read_metadata("scrub") is None
@@ -215,7 +208,7 @@ def test_failed_purge_is_logged_and_retried(
         raise error
 
     node = Node()
-    node.permissions.append((FULL, 100))
+    node.permit_purge(FULL, 100)
     monkeypatch.setattr(node.store, "purge", fail)
     node.run_for(25)
     assert [bool(record.exc_info) for record in caplog.records] == [isinstance(error, RuntimeError)] * 2

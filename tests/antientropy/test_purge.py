@@ -22,6 +22,7 @@ from antientropy.core.tokens import TOKEN_MAX
 from antientropy.core.tombstones import PurgeMode
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.stores.memory import MemoryReader
+from peerkit.rpc.fake_network import Crossing
 
 
 def version_at(seconds: float) -> int:
@@ -69,20 +70,19 @@ async def purge_all(cluster: Cluster) -> None:
 async def test_tombstones_are_purged_after_all_replicas_acknowledge(replicas: int) -> None:
     stores: list[Store] = [MemoryRowStore() for _ in range(replicas)]
     async with memory_cluster(*stores, config=make_config()) as cluster:
+        cluster.clock.offset_seconds += 7_200  # The deletes must be newer than the stores.
         delete_on_all_replicas(cluster)
-        peer_count = replicas - 1
-        for expected in ([50] * replicas, [0] + [50] * peer_count, [0] * replicas):
-            # The first repair covers the tombstones. In the second, the peers acknowledge it, so the coordinator can
-            # purge. The third passes the purge watermark on to the peers.
+        for expected in ([50] * replicas, [0] * replicas):
+            # The first repair covers the tombstones. The second finds that every replica has recorded the first.
             updates = await run_repair(cluster[0])
             assert updates[-1].state is RepairState.COMPLETED
-            assert updates[-1].statistics.round_trips == 1
+            assert updates[-1].statistics.round_trips == 2
             await purge_all(cluster)
             await wait_until(lambda: count_tombstones(cluster) == expected)  # noqa: B023 - awaited immediately
             cluster.clock.offset_seconds += 120
         assert cluster.is_converged()
-        # A repair still costs one round trip.
-        assert (await run_repair(cluster[1]))[-1].statistics.round_trips == 1
+        # A repair still costs only Validate and Confirm.
+        assert (await run_repair(cluster[1]))[-1].statistics.round_trips == 2
 
 
 async def test_down_replica_prevents_purging() -> None:
@@ -106,16 +106,21 @@ async def test_equal_replica_is_not_marked_repaired_while_another_differs() -> N
         version = delete_on_all_replicas(cluster)
         stores[2].apply([Row(b"key100", version, b"", deleted=True)], from_repair=True)
         initial = [node.service.peer_service.watermarks["kv"].read().repaired for node in cluster.nodes]
-        updates = await run_repair(cluster[0])
-        assert updates[-1].statistics.rows_moved == 2
-        watermarks = [node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes]
-        assert watermarks[0].repaired.min() > version
-        assert (watermarks[1].repaired == initial[1]).all()
-        assert (watermarks[2].repaired == initial[2]).all()
+        is_unchanged: list[bool] = []
+
+        def check_watermarks(crossing: Crossing) -> None:
+            if not cluster.is_converged():
+                is_unchanged.extend(
+                    bool((node.service.peer_service.watermarks["kv"].read().repaired == repaired).all())
+                    for node, repaired in zip(cluster.nodes, initial, strict=True)
+                )
+
         cluster.clock.offset_seconds += 120
-        await run_repair(cluster[0])
+        cluster.network.faults = check_watermarks
+        assert (await run_repair(cluster[0]))[-1].statistics.rows_moved == 2
+        assert set(is_unchanged) == {True}
         watermarks = [node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes]
-        assert all(entry.repaired.min() > version for entry in watermarks)
+        assert all(entry.repaired.min() > max(version, initial[0].max()) for entry in watermarks)
 
 
 async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> None:
@@ -132,9 +137,7 @@ async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> No
             await purge_all(cluster)
         cluster.ring.dead.add("n2:1")
         await run_repair(cluster[1])
-        row = stores[1].get(b"key")
-        assert row is not None
-        assert row.deleted
+        assert all((row := store.get(b"key")) is None or row.value != b"old" for store in stores)
 
 
 async def test_delete_wins_over_same_version_value_during_concurrent_writes() -> None:
@@ -169,8 +172,8 @@ async def test_time_mode_purges_after_grace_period() -> None:
         assert count_tombstones(cluster) == [50, 50]
         cluster.clock.offset_seconds += 7_200
         await wait_until(lambda: count_tombstones(cluster) == [0, 0])
-        # A second round trip is needed if the replicas' purge watermarks still differ.
-        assert (await run_repair(cluster[0]))[-1].statistics.round_trips <= 2
+        # A session is needed between Validate and Confirm if the replicas' purge watermarks still differ.
+        assert (await run_repair(cluster[0]))[-1].statistics.round_trips <= 4
     with pytest.raises(ConfigError, match="version_at"):
         RepairConfig(purge=PurgeMode.TIME)
     with pytest.raises(ConfigError, match="gc_grace_seconds"):
@@ -243,7 +246,7 @@ async def test_rows_replace_purgeable_tombstones_during_concurrent_writes() -> N
             tombstones.PURGE_WATERMARK_KEY, tombstones.encode_versions(tombstones.uniform_versions(10))
         )
     async with memory_cluster(
-        *stores, config=RepairConfig(purge_interval_seconds=1_000.0, in_flight_seconds=0.0)
+        *stores, config=RepairConfig(version_at=version_at, purge_interval_seconds=1_000.0, in_flight_seconds=0.0)
     ) as cluster:
         await run_repair(cluster[0])
         assert [row and row.value for row in stores[0].get_many(keys)] == [b"rewritten"] * len(keys)
@@ -275,8 +278,8 @@ def test_peer_purge_watermarks_are_adopted_only_for_repaired_range() -> None:
     for repaired_range, adopted in ((lower, 0), (TokenRange(0, 2 * middle - 1), 50)):
         store = MemoryRowStore()
         watermarks = WatermarkStore(store)
-        for session, as_of in ((1, 60), (2, 70)):
-            watermarks.raise_fence(session, TokenRange.full() if session == 1 else repaired_range, as_of)
-            purge_watermarks = None if session == 1 else tombstones.uniform_versions(50)
-            watermarks.confirm(session, [lower, upper, rest], purge_watermarks)
+        for repair, token_range, purged_below in ((1, TokenRange.full(), 0), (2, repaired_range, 50)):
+            watermarks.join(repair, [token_range], 50 + 10 * repair)
+            confirmation = tombstones.Confirmation(token_range, 0, tombstones.uniform_versions(purged_below))
+            watermarks.confirm(repair, [confirmation], [lower, upper, rest])
         assert int(watermarks.read().purge_watermarks[0]) == adopted

@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from kv_nodes import InProcessNodes, create_client
 
+from antientropy.rpc.codec import hash_replicas
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2
@@ -93,6 +94,10 @@ def fill_random_fields(message: Message, rng: Random, valid_values: dict[str, li
                 getattr(message, field.name).extend(values)
             else:
                 setattr(message, field.name, values[0])
+        elif field.message_type.GetOptions().map_entry:
+            key_field, value_field = field.message_type.fields
+            key, value = (generate_value(part, rng, valid_values) for part in (key_field, value_field))
+            getattr(message, field.name)[key] = value
         elif field.is_repeated:
             for _ in range(rng.choice((0, 1, 1, 3))):
                 fill_random_fields(getattr(message, field.name).add(), rng, valid_values)
@@ -212,7 +217,9 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
     endpoints = [gossiper.endpoint, "127.0.0.1:9"]
     generations = [gossiper.generation, gossiper.generation + 1, gossiper.generation + 86_000]
     return {
-        **dict.fromkeys(("endpoint", "observers", "owner", "target", "opinion_of", "endpoints"), endpoints),
+        **dict.fromkeys(
+            ("endpoint", "observers", "owner", "coordinator", "target", "opinion_of", "endpoints"), endpoints
+        ),
         "cluster_name": ["test"],
         "protocol_version": [2],
         "version_min": [0],
@@ -223,7 +230,12 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
         "interval_ms": [100, 1000],
         "generation": generations,
         "heartbeat": [1, 5, 100],
-        "session": [5, 6],
+        **{name: [5, 6] for name in ("session", "repair")},
+        **{name: [0] for name in ("first_token", "tokens_after", "row_count")},
+        **{name: [b"", b"\0\0\0\1"] for name in ("repaired_version", "purge_version")},
+        "root_digest": [b""],
+        "purge_watermarks": [b"", b"\xff\0\0\0\1"],
+        "replicas_hash": [0, hash_replicas([gossiper.endpoint])],
         "timeout_ms": [1, 50],
         "timeout_seconds": [0.01],
         "wait_seconds": [0.01],
@@ -242,7 +254,8 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     listener: str, route: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     direct_caller = DirectCaller()
-    monkeypatch.setattr("gossiper_tools.kvstore.environment.new_server", direct_caller.new_server)
+    for module in ("gossiper_tools.kvstore.environment", "antientropy.cluster.node"):
+        monkeypatch.setattr(f"{module}.new_server", direct_caller.new_server)
     rng, tally, failures = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
     methods = [
         method for service in SERVICES[listener] for method in service.methods if method.name not in EXCLUDED_METHODS
@@ -286,4 +299,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
     assert not failures, (failures[:3], tracebacks[:3])
     assert not tracebacks
+    if listener == "peers":
+        assert tally["Validate OK"], tally
+        assert tally["Confirm OK"], tally
     assert sum(count for name, count in tally.items() if name.endswith(" OK")) > INPUT_COUNT / 200, tally

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import numpy as np
 
 from antientropy.core import tombstones
+from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import BUCKETS, TokenRange
-from antientropy.core.tombstones import PurgeMode, SessionLedger, Versions, Watermarks
+from antientropy.core.tombstones import Buckets, Confirmation, PurgeMode, RepairLedger, Versions, Watermarks
 
 RowState = tuple[int, bool]
 """The version of a row, and whether the row is a tombstone."""
@@ -41,6 +42,10 @@ class LiveRowLostError(AssertionError):
     """A safety violation: the latest write to a key was lost."""
 
 
+class HealthyReplicaRejectedError(AssertionError):
+    """A liveness violation: a replica that never left and was never restored was rejected as stale."""
+
+
 @dataclass
 class Replica:
     """The durable and in-memory state of one simulated replica."""
@@ -48,8 +53,12 @@ class Replica:
     name: str
     rows: Rows = field(default_factory=dict)
     watermarks: Watermarks = field(default_factory=Watermarks)
+    verified: Versions = field(default_factory=tombstones.zero_versions)
+    """The purge watermarks against which the rows on this disk have passed the stale check."""
     alive: bool = True
-    ledger: SessionLedger = field(default_factory=SessionLedger)
+    was_away: bool = False
+    """Whether this disk has left the replica set or comes from a backup. Only the invariant checks use it."""
+    ledger: RepairLedger = field(default_factory=RepairLedger)
     session: int = 0
     """The number of the open session, or 0 if there is none."""
     snapshot: Rows = field(default_factory=dict)
@@ -63,11 +72,15 @@ class Replica:
             self.rows[key] = row
             self.highest_versions[key] = max(self.highest_versions.get(key, 0), row[0])
 
-    def find_empty_buckets(self) -> np.ndarray[tuple[int, ...], np.dtype[np.bool_]]:
-        empty = np.ones(BUCKETS, np.bool_)
-        for key in self.snapshot:
-            empty[bucket_of(key)] = False
-        return empty
+    def find_stale_buckets(self, purge_watermarks: Versions) -> Buckets:
+        rows = sorted((TOKENS[key], version, deleted) for key, (version, deleted) in self.rows.items())
+        digests = RowDigests.from_lists(
+            [token for token, _, _ in rows],
+            [version for _, version, _ in rows],
+            [bytes([0x80 * deleted]) + bytes(15) for _, _, deleted in rows],
+        )
+        repaired = tombstones.merge_versions(self.watermarks.repaired, self.verified)
+        return tombstones.find_stale_buckets(digests, repaired, purge_watermarks)
 
 
 class Rules:
@@ -78,37 +91,53 @@ class Rules:
         tokens, versions = np.array([TOKENS[key]], np.uint64), np.array([row[0]], np.uint64)
         return not tombstones.find_rows_below(tokens, versions, replica.watermarks.fence)[0]
 
+    checks_replica_set = True
+    """Step 1. If False, a repair that omits a replica is confirmed."""
     fence_before_snapshot = True
-    confirms_all_at_once = True
-    """If False, a replica whose rows match the coordinator's records the repair immediately."""
-    records_before_purge = True
-    pushes_need_their_session = True
-    counts_restricted_sessions = False
+    """Step 1. If False, a replica reads its rows before it raises its write fence."""
+    leased_ranges_are_unequal = True
+    """Step 1. If False, equal replicas are confirmed although a session is still open on one of them."""
     rejects_stale_replicas = True
+    """Step 2."""
+    stale_check_raises_fence = True
+    """Step 2."""
+    records_stale_check = True
+    """Step 2. If False, old rows from an unconfirmed repair make their receiver stale."""
     hides_expired_tombstones = True
-
-    def compute_purge_limit(self, repaired: dict[str, Versions], members: Iterable[str]) -> Versions:
-        if not set(members) <= set(repaired):
-            return tombstones.zero_versions()
-        lowest: Versions = np.minimum.reduce([repaired[name] for name in members])
-        return lowest
+    """Step 3."""
+    pushes_need_their_session = True
+    """Step 4."""
+    streams_current_rows = True
+    """Step 4. If False, rows are sent from the snapshot, which is older than the rows that step 2 has checked."""
+    confirms_all_at_once = True
+    """Step 5. If False, a replica whose rows match the coordinator's records the repair immediately."""
+    restart_clears_ledger = True
+    """Step 5. If False, a repair that a replica joined before a restart is confirmed afterward."""
+    purges_below_earlier_repair = True
+    """Step 6. If False, a confirmation permits purging below the version of its own repair."""
+    records_before_purge = True
+    """Step 6."""
 
 
 @dataclass
 class Session:
-    """The state of one simulated repair session."""
+    """The state of one simulated repair, from its validation to its confirmation."""
 
     number: int
     coordinator: str
-    members: tuple[str, ...]
     participants: tuple[str, ...]
     as_of: int
     steps: list[tuple[str, str]]
     """The remaining steps in order, as (step name, replica name or push index)."""
-    pushes: list[tuple[str, str, RowState]] = field(default_factory=list)
+    pushes: list[tuple[str, str, str]] = field(default_factory=list)
+    """The source, the target and the key of each push."""
     unconfirmed: set[str] = field(default_factory=set)
     purge_watermarks: Versions = field(default_factory=tombstones.zero_versions)
-    forced: bool = False
+    purge_version: int = 0
+    """The lowest repaired watermark that the participants have reported."""
+    root: Rows = field(default_factory=dict)
+    """The coordinator's rows during validation."""
+    is_equal: bool = True
 
 
 class Model:
@@ -126,7 +155,7 @@ class Model:
         """A mapping from each write's version to whether the write was a delete."""
         self.delayed_writes: list[tuple[str, str, RowState]] = []
         self.delayed_pushes: list[tuple[int, str, str, RowState]] = []
-        self.backups: list[tuple[str, Rows, Watermarks, dict[str, int]]] = []
+        self.backups: list[tuple[str, Rows, Watermarks, Versions, dict[str, int]]] = []
         self.session: Session | None = None
         self.session_count = 0
         self.finished_sessions: list[Session] = []
@@ -179,6 +208,8 @@ class Model:
         else:
             step_groups += [
                 (8, [(self.start_session, name, False) for name in full_repair_coordinators]),
+                # A purge needs two complete repairs, which would be too rare if every one could be interrupted.
+                (8, [(self.run_full_repair, name) for name in full_repair_coordinators]),
                 (2, [(self.start_session, name, True) for name in alive]),
             ]
         return [(weight, steps) for weight, steps in step_groups if steps]
@@ -248,7 +279,9 @@ class Model:
     def crash(self, name: str) -> None:
         replica = self.replicas[name]
         replica.alive = False
-        replica.ledger, replica.session, replica.snapshot = SessionLedger(), 0, {}
+        replica.session, replica.snapshot = 0, {}
+        if self.rules.restart_clears_ledger:
+            replica.ledger = RepairLedger()
         replica.pending_purge = tombstones.zero_versions()
         self.finished_sessions = [one for one in self.finished_sessions if one.coordinator != name]
         if self.session is not None and self.session.coordinator == name:
@@ -260,15 +293,18 @@ class Model:
     def back_up(self, name: str) -> None:
         replica = self.replicas[name]
         if len(self.backups) < 3:
-            self.backups.append((name, dict(replica.rows), replica.watermarks, dict(replica.highest_versions)))
+            self.backups.append(
+                (name, dict(replica.rows), replica.watermarks, replica.verified, dict(replica.highest_versions))
+            )
 
     def restore(self, number: int, with_watermarks: bool) -> None:
-        name, rows, watermarks, highest_versions = self.backups.pop(number)
+        name, rows, watermarks, verified, highest_versions = self.backups.pop(number)
         if self.has_only_copy_of_purge_watermarks(name):
             return
         self.crash(name)
         replica = self.replicas[name]
         replica.rows, replica.watermarks, replica.highest_versions = dict(rows), watermarks, dict(highest_versions)
+        replica.verified, replica.was_away = verified if with_watermarks else tombstones.zero_versions(), True
         if not with_watermarks:
             # A new store adopts the old rows without their watermarks.
             replica.watermarks, replica.highest_versions = (
@@ -293,6 +329,7 @@ class Model:
         self.crash(name)
         replica = self.replicas[name]
         replica.rows, replica.highest_versions, replica.watermarks = {}, {}, Watermarks.for_new_store(self.as_of())
+        replica.verified, replica.was_away = tombstones.zero_versions(), name not in self.members
         self.backups = [one for one in self.backups if one[0] != name]
 
     def leave(self, name: str) -> None:
@@ -300,6 +337,7 @@ class Model:
         if len(self.members) > 2:
             self._abort_sessions()
             self.members.discard(name)
+            self.replicas[name].was_away = True
 
     def join(self, name: str) -> None:
         self._abort_sessions()
@@ -314,28 +352,26 @@ class Model:
     def as_of(self) -> int:
         return max(0, self.now + 1 - self.delay)
 
-    def start_session(self, coordinator: str, restricted: bool, forced: bool = False) -> None:
+    def start_session(self, coordinator: str, restricted: bool) -> None:
         alive = self._list_alive_members()
         participants = [coordinator, *[name for name in alive if name != coordinator]]
         if restricted and len(participants) > 2:
             participants.pop()
         if len(participants) < 2:
             return
-        counts_as_repaired = self.rules.counts_restricted_sessions or tombstones.counts_as_repaired(
+        counts_as_repaired = not self.rules.checks_replica_set or tombstones.counts_as_repaired(
             self.members, participants, restricted=restricted
         )
         self.session_count += 1
-        steps = [(step, name) for name in participants for step in ("raise_fence", "open_snapshot")]
-        if not self.rules.fence_before_snapshot:
-            steps = [(step, name) for name in participants for step in ("open_snapshot", "raise_fence")]
+        order = ("join_repair", "read_root") if self.rules.fence_before_snapshot else ("read_root", "join_repair")
+        as_of = self.as_of() if counts_as_repaired else 0
         self.session = Session(
             number=self.session_count,
             coordinator=coordinator,
-            members=tuple(self.members),
             participants=tuple(participants),
-            as_of=self.as_of() if counts_as_repaired else 0,
-            steps=[*steps, ("plan", coordinator)],
-            forced=forced,
+            as_of=as_of,
+            purge_version=as_of,
+            steps=[*((step, name) for name in participants for step in order), ("compare_roots", coordinator)],
         )
 
     def abandon(self) -> None:
@@ -358,64 +394,85 @@ class Model:
         else:
             getattr(self, step)(session, self.replicas[name])
 
-    def raise_fence(self, session: Session, replica: Replica) -> None:
+    def join_repair(self, session: Session, replica: Replica) -> None:
         if session.as_of:
             replica.watermarks = replica.watermarks.with_fence(session.as_of, EVERY_BUCKET)
-        purge_watermarks = self.replicas[session.coordinator].watermarks.purge_watermarks
-        replica.watermarks = Watermarks(
-            tombstones.merge_versions(replica.watermarks.fence, purge_watermarks),
-            replica.watermarks.repaired,
-            replica.watermarks.purge_watermarks,
-        )
+            replica.ledger.join(session.number, [FULL], session.as_of)
+        if self.rules.purges_below_earlier_repair:
+            session.purge_version = min(session.purge_version, int(replica.watermarks.repaired.min()))
+
+    def read_root(self, session: Session, replica: Replica) -> None:
+        coordinator = self.replicas[session.coordinator].watermarks
+        purge_watermarks = tombstones.merge_versions(coordinator.purge_watermarks, replica.watermarks.purge_watermarks)
+        root = self.drop_expired_tombstones(replica.rows, purge_watermarks)
+        if replica.name == session.coordinator:
+            session.root = root
+        is_leased = replica.session and self.rules.leased_ranges_are_unequal
+        if root != session.root or is_leased or (purge_watermarks > coordinator.repaired).any():
+            session.is_equal = False
+        session.purge_watermarks = tombstones.merge_versions(session.purge_watermarks, purge_watermarks)
+
+    def compare_roots(self, session: Session, coordinator: Replica) -> None:
+        """Go straight to the confirmation if all roots are equal, and run a session otherwise."""
+        if session.is_equal:
+            self.counts["confirmed without a session"] += bool(session.as_of)
+        else:
+            session.steps += [*(("open_snapshot", name) for name in session.participants), ("plan", coordinator.name)]
 
     def open_snapshot(self, session: Session, replica: Replica) -> None:
         replica.session, replica.snapshot = session.number, dict(replica.rows)
-        if session.as_of:
-            replica.ledger.record_participation(session.number, FULL, session.as_of)
-        session.purge_watermarks = (
-            tombstones.zero_versions()
-            if session.forced
-            else tombstones.merge_versions(session.purge_watermarks, replica.watermarks.purge_watermarks)
+        session.purge_watermarks = tombstones.merge_versions(
+            session.purge_watermarks, replica.watermarks.purge_watermarks
         )
 
-    def is_stale(self, name: str, others: Iterable[str]) -> bool:
-        replica = self.replicas[name]
-        purge_watermarks = tombstones.merge_versions(
-            *[self.replicas[other].watermarks.purge_watermarks for other in others if other != name]
-        )
-        return bool(
-            tombstones.find_stale_buckets(
-                replica.watermarks.repaired, replica.find_empty_buckets(), purge_watermarks
-            ).any()
-        )
+    def check_stale(self, replica: Replica, purge_watermarks: Versions) -> bool:
+        """Return True if the replica is stale. Otherwise, make sure that it stays clean."""
+        if not (replica.watermarks.repaired < purge_watermarks).any():
+            return False
+        if self.rules.stale_check_raises_fence:
+            fence = tombstones.merge_versions(replica.watermarks.fence, purge_watermarks)
+            replica.watermarks = replace(replica.watermarks, fence=fence)
+        if replica.find_stale_buckets(purge_watermarks).any():
+            if self.mode is PurgeMode.REPAIR and not replica.was_away:
+                raise HealthyReplicaRejectedError(replica.name)
+            return True
+        for key, (version, deleted) in replica.rows.items():
+            bucket = bucket_of(key)
+            if deleted and max(version, replica.watermarks.repaired[bucket]) < purge_watermarks[bucket]:
+                # A delete that only this replica has accepted is lost, as documented. If another replica has seen it
+                # too, the invariant still holds it against that replica.
+                replica.highest_versions[key] = 0
+        if self.rules.records_stale_check:
+            replica.verified = tombstones.merge_versions(replica.verified, purge_watermarks)
+        return False
 
     def plan(self, session: Session, coordinator: Replica) -> None:
-        if self.rules.rejects_stale_replicas and not session.forced:
+        if self.rules.rejects_stale_replicas:
             for name in session.participants:
-                if self.is_stale(name, session.participants):
+                if self.check_stale(self.replicas[name], session.purge_watermarks):
                     self.counts["stale replica rejected"] += 1
                     self.session = None
                     return
-        if set(session.members) == set(session.participants):
-            self.permit_purge_on_all(session)
         views = {
-            name: self.drop_expired_tombstones(self.replicas[name].snapshot, session) for name in session.participants
+            name: self.drop_expired_tombstones(self.replicas[name].snapshot, session.purge_watermarks)
+            for name in session.participants
         }
         if not self.rules.confirms_all_at_once and session.as_of:
             for name in session.participants:
                 if views[name] == views[session.coordinator]:
-                    self.record_repair(name, session.number, session.purge_watermarks)
+                    self.confirm(name, session)
         for key in self.keys:
             winner = max([view[key] for view in views.values() if key in view], default=None)
             for name, view in views.items():
                 if winner is not None and view.get(key) != winner:
-                    session.pushes.append((name, key, winner))
+                    source = next(other for other in views if views[other].get(key) == winner)
+                    session.pushes.append((source, name, key))
                     session.steps.append(("push", str(len(session.pushes) - 1)))
 
-    def drop_expired_tombstones(self, rows: Rows, session: Session) -> Rows:
+    def drop_expired_tombstones(self, rows: Rows, watermarks: Versions) -> Rows:
         if not rows or not self.rules.hides_expired_tombstones:
-            return rows
-        purge_watermarks = session.purge_watermarks.tolist()
+            return dict(rows)
+        purge_watermarks = watermarks.tolist()
         return {
             key: (version, deleted)
             for key, (version, deleted) in rows.items()
@@ -423,9 +480,13 @@ class Model:
         }
 
     def push(self, session: Session, number: str) -> None:
-        name, key, row = session.pushes[int(number)]
-        if self.replicas[name].session != session.number:
+        source, name, key = session.pushes[int(number)]
+        if any(self.replicas[replica].session != session.number for replica in (source, name)):
             self.session = None
+            return
+        rows = self.replicas[source].rows if self.rules.streams_current_rows else self.replicas[source].snapshot
+        row = self.drop_expired_tombstones(rows, session.purge_watermarks).get(key)
+        if row is None:
             return
         self.replicas[name].put(key, row)
         if len(self.delayed_pushes) < 4:
@@ -433,45 +494,36 @@ class Model:
 
     def finish(self, session: Session) -> None:
         self.session = None
-        if any(self.replicas[name].session != session.number for name in session.participants):
-            return
-        for name in session.participants:
-            self.replicas[name].session, self.replicas[name].snapshot = 0, {}
+        if not session.is_equal:
+            if any(self.replicas[name].session != session.number for name in session.participants):
+                return
+            for name in session.participants:
+                self.replicas[name].session, self.replicas[name].snapshot = 0, {}
         if session.as_of:
             self.counts["complete"] += 1
-            self.record_repair(session.coordinator, session.number, session.purge_watermarks)
+            self.confirm(session.coordinator, session)
             session.unconfirmed = set(session.participants) - {session.coordinator}
             self.finished_sessions = [*self.finished_sessions[-1:], session]
 
-    def record_repair(self, name: str, session: int, purge_watermarks: Versions) -> bool:
+    def confirm(self, name: str, session: Session) -> None:
         replica = self.replicas[name]
-        versions = replica.ledger.confirm(session, [FULL])
-        if versions is not None:
-            replica.watermarks = replica.watermarks.with_confirmed_repair(versions, purge_watermarks)
-        return versions is not None
+        confirmation = Confirmation(FULL, session.purge_version, session.purge_watermarks)
+        if not replica.ledger.confirm(session.number, [confirmation]):
+            return
+        repaired = replica.ledger.repaired.by_bucket([FULL])
+        replica.watermarks = replica.watermarks.with_confirmed_repair(repaired, session.purge_watermarks)
+        if self.mode is PurgeMode.REPAIR:
+            self.permit_purge(replica, replica.ledger.purgeable.by_bucket([FULL]), self.mode)
 
     def follow_up(self, number: int) -> None:
-        """Confirm a completed session to one replica, or permit purging once all replicas have confirmed it."""
+        """Send the confirmation of a finished repair to one more replica. It is lost if that replica is down."""
         session = self.finished_sessions[number]
-        if session.unconfirmed:
-            name = sorted(session.unconfirmed)[self.now % len(session.unconfirmed)]
-            if self.replicas[name].alive:
-                session.unconfirmed.discard(name)
-                if not self.record_repair(name, session.number, session.purge_watermarks):
-                    self.finished_sessions.remove(session)
-            return
-        self.finished_sessions.remove(session)
-        self.permit_purge_on_all(session)
-
-    def permit_purge_on_all(self, session: Session) -> None:
-        """Permit purging on all live members, based on their repaired watermarks from this or any earlier session."""
-        if self.mode is not PurgeMode.REPAIR:
-            return
-        repaired = {name: self.replicas[name].watermarks.repaired for name in session.members}
-        purge_limit = self.rules.compute_purge_limit(repaired, session.members)
-        for name in session.members:
-            if self.replicas[name].alive:
-                self.permit_purge(self.replicas[name], purge_limit, PurgeMode.REPAIR)
+        name = sorted(session.unconfirmed)[self.now % len(session.unconfirmed)]
+        session.unconfirmed.discard(name)
+        if not session.unconfirmed:
+            del self.finished_sessions[number]
+        if self.replicas[name].alive:
+            self.confirm(name, session)
 
     def permit_purge(self, replica: Replica, purge_limit: Versions, mode: PurgeMode) -> None:
         watermarks = replica.watermarks.with_purge(purge_limit, mode)
@@ -515,9 +567,8 @@ class Model:
         for write in self.delayed_writes:
             self.receive_write(*write)
         self.check()
-        for replica in self.replicas.values():
-            replica.snapshot = dict(replica.rows)
-        stale_replicas = [name for name in self.replicas if self.is_stale(name, self.replicas)]
+        highest = tombstones.merge_versions(*(one.watermarks.purge_watermarks for one in self.replicas.values()))
+        stale_replicas = [name for name, replica in self.replicas.items() if self.check_stale(replica, highest)]
         if len(stale_replicas) == len(self.replicas) or (stale_replicas and not self.rules.rejects_stale_replicas):
             # Under the correct rules, only time-based purging gets here. No replica can rebuild the others.
             self.counts["unrecoverable"] += 1

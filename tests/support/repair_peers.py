@@ -40,6 +40,8 @@ CONFIG: dict[str, Any] = {
     "version_time": lambda version: (version >> 16) / 1000,
     "rpc_timeout_seconds": 5.0,
 }
+#: Endpoints that every node knows as replicas, and in whose name tests send requests.
+COORDINATORS = ("127.0.0.1:9000", "127.0.0.1:9002")
 FAST_RETRY = RetryPolicy(initial_delay_seconds=0.001, delay_seconds_max=0.002)
 
 
@@ -148,11 +150,13 @@ class PeerNetwork:
         node = Node(endpoint, store, replica, ring, service, throttled_sizes)
         self.nodes.append(node)
         for member in self.nodes:
-            member.ring.ring = [
-                ReplicatedRange(FULL, tuple(replica_node.endpoint for replica_node in self.nodes), endpoint)
-            ]
+            member.ring.ring = [ReplicatedRange(FULL, self.replicas, endpoint)]
         serve(self.network, endpoint, service)
         return node
+
+    @property
+    def replicas(self) -> tuple[str, ...]:
+        return (*(node.endpoint for node in self.nodes), *COORDINATORS)
 
     def new_session_id(self) -> int:
         """Return a session ID that is greater than all previous ones."""
@@ -219,6 +223,43 @@ def make_compare_request(root: Root, session: int, **fields: Any) -> pb.CompareR
     )
     request.MergeFrom(pb.CompareRequest(**fields))
     return request
+
+
+def make_validate_request(*ranges: pb.ValidateRequest.Range, as_of: int = 0, **fields: Any) -> pb.ValidateRequest:
+    defaults: dict[str, Any] = {
+        "keyspace": "kv",
+        "coordinator": COORDINATORS[0],
+        "hash_scheme": codec.encode_hash_scheme(HASH_VERSION, 0),
+        "repair": 1,
+        "repaired_version": codec.encode_version(as_of),
+    }
+    return pb.ValidateRequest(ranges=ranges, **(defaults | fields))
+
+
+def make_validate_range(
+    root: Root, replicas: Sequence[str] = (), token_range: TokenRange = FULL, **fields: Any
+) -> pb.ValidateRequest.Range:
+    """Return the entry of one range. It is joined only if `replicas` is given."""
+    entry = pb.ValidateRequest.Range(
+        root_digest=root.digest if root.count else b"",
+        row_count=root.count,
+        replicas_hash=codec.hash_replicas(replicas) if replicas else 0,
+    )
+    codec.write_range(entry, token_range)
+    entry.MergeFrom(pb.ValidateRequest.Range(**fields))
+    return entry
+
+
+def make_confirm_request(*ranges: TokenRange, repair: int = 1, **fields: Any) -> pb.ConfirmRequest:
+    """Return a request that confirms `ranges`, each with `fields`."""
+    request = pb.ConfirmRequest(keyspace="kv", repair=repair)
+    for token_range in ranges:
+        codec.write_range(request.ranges.add(**fields), token_range)
+    return request
+
+
+def encode_uniform_watermarks(version: int) -> bytes:
+    return codec.encode_purge_watermarks(np.full(256, version, np.uint64), FULL)
 
 
 def tokens_to_fetch(difference: Difference) -> NDArray[np.uint64]:

@@ -379,7 +379,7 @@ async def test_random_histories_never_resurrect_rows(seed: int) -> None:
 
 async def test_planted_bug_is_detected(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the stale replica check disabled, a restored backup resurrects a deleted row."""
-    monkeypatch.setattr(tombstones, "find_stale_buckets", lambda _repaired, empty, _floors: np.zeros_like(empty))
+    monkeypatch.setattr(tombstones, "find_stale_buckets", lambda *_: np.zeros(256, np.bool_))
     scenario.write(KEYS[0])
     scenario.back_up(2)
     scenario.write(KEYS[0], delete=True)

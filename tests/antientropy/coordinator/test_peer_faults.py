@@ -434,7 +434,7 @@ async def locate(client: PeerClient) -> object:
     [
         (compare, [pb.CompareResponse(purge_watermarks=b"\x08")], "truncated"),
         (compare, [pb.CompareResponse(row_count_delta=-5)], "got -5"),
-        (compare, [pb.CompareResponse(repaired_version=bytes(9))], "version"),
+        (compare, [pb.CompareResponse(purge_watermarks=b"\xff" + bytes(9))], "version"),
         (compare, [pb.CompareResponse(rejection=pb.Rejection())], "rejection kind"),
         (locate, [pb.LocateResponse(body=b"no answer")], "protocol"),
         (fetch, [make_chunk(make_row(3))], "not requested"),

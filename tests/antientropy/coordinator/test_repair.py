@@ -102,7 +102,7 @@ async def test_replicas_converge_and_only_differing_rows_are_streamed(replicas: 
 
 @pytest.mark.parametrize(
     ("differences", "kind", "bytes_max"),
-    [(0, "none", 100), (1, "missing", 300), (1, "updated", 300), (100, "missing", 6_000), (100, "updated", 12_000)],
+    [(0, "none", 100), (1, "missing", 360), (1, "updated", 360), (100, "missing", 6_000), (100, "updated", 12_000)],
 )
 async def test_diff_traffic_stays_within_budget(differences: int, kind: str, bytes_max: int) -> None:
     stores: list[Store] = [MemoryRowStore(), MemoryRowStore()]
@@ -127,7 +127,7 @@ async def test_equal_replicas_need_one_round_trip_and_no_session() -> None:
 
         cluster.network.faults = record_request
         last = (await run_repair(cluster[0]))[-1]
-        assert methods == ["Compare", "Compare"]
+        assert methods == ["Validate", "Validate"], "without version_at, there is nothing to confirm"
         assert (last.statistics.round_trips, last.statistics.requests) == (1, 2)
         assert (last.statistics.pairs_compared, last.statistics.pairs_equal) == (2, 2)
         assert last.statistics.find_bytes <= 2 * 100
@@ -306,6 +306,7 @@ async def test_preview_and_pull_are_partial_when_difference_exceeds_limit(
 
 async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
     stores = make_stores(2, 500)
+    stores[0].apply(make_rows(500, version=2))
     async with memory_cluster(*stores) as cluster:
         replicas = tuple(cluster.ring.endpoints)
         boundaries = [*range(0, 2**64, 2**57), 2**64]
@@ -316,7 +317,8 @@ async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
         updates = await run_repair(cluster[0])
         details = [update.message for update in updates if update.message]
         assert DETAIL_LINES_MAX < len(details) <= DETAIL_LINES_MAX + 3
-        assert updates[-1].statistics.round_trips == 128
+        assert cluster.is_converged()
+        assert (await run_repair(cluster[0]))[-1].statistics.round_trips == 1
 
 
 # --- concurrent writes ---
@@ -546,7 +548,7 @@ async def test_invalid_repair_requests_are_rejected() -> None:
         for options, expected_error in (
             (RepairOptions(peers=("unknown:1",)), "unknown:1"),
             (RepairOptions(datacenters=("mars",)), "data center mars"),
-            (RepairOptions(token_ranges=(TokenRange(5, 2**63 + 1),)), "not held"),
+            (RepairOptions(token_ranges=(TokenRange(2**63 + 1, 2**63 + 9),)), "holds no range"),
             (RepairOptions(token_ranges=(TokenRange(5, 9), TokenRange(9, 10))), "overlap"),
             (RepairOptions(primary_only=True), "no primary range"),
         ):
@@ -562,7 +564,7 @@ async def test_invalid_repair_requests_are_rejected() -> None:
 # --- failures ---
 
 
-@pytest.mark.parametrize("method", ["Compare", "Locate", "Fetch", "Push", "Send", "Measure"])
+@pytest.mark.parametrize("method", ["Validate", "Compare", "Locate", "Fetch", "Push", "Send", "Measure"])
 @pytest.mark.parametrize("kind", [FaultKind.KILL, FaultKind.DROP])
 async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, kind: FaultKind) -> None:
     stores = make_stores(3)
@@ -846,7 +848,7 @@ async def test_misbehaving_replica_is_skipped_and_reported(
     for store in stores:
         for key in (tombstones.WRITE_FENCE_KEY, tombstones.REPAIRED_WATERMARK_KEY):
             store.write_metadata(key, tombstones.encode_versions(tombstones.uniform_versions(2**20)))
-    async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0)) as cluster:
+    async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0, version_at=version_at)) as cluster:
         original_unary, request_count = cluster[2].service.peer_service.unary, 0
 
         async def misleading_unary(method: str, request: Message, caller: str) -> Message:

@@ -14,6 +14,16 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from repair_cluster import (
+    Node,
+    Ring,
+    RingMembership,
+    grpc_cluster,
+    join_messages,
+    make_rows,
+    memory_cluster,
+    run_repair,
+)
 
 from antientropy import (
     ConfigError,
@@ -38,16 +48,6 @@ from antientropy.replica.row_io import read_rows
 from antientropy.rpc import codec
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
-from tests.support.repair_cluster import (
-    Node,
-    Ring,
-    RingMembership,
-    grpc_cluster,
-    join_messages,
-    make_rows,
-    memory_cluster,
-    run_repair,
-)
 
 ROWS = make_rows(50)
 BAD = Row(b"bad", 1, bytes(2_000))

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from antientropy.core import tombstones
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_range
-from antientropy.core.tombstones import PurgeMode, SessionLedger, Versions, Watermarks
+from antientropy.core.tombstones import Confirmation, PurgeMode, RepairLedger, Versions, Watermarks
 
 FULL = TokenRange.full()
 
@@ -79,15 +79,16 @@ def test_write_fence_in_the_future_is_lowered() -> None:
 
 
 def test_stale_buckets_are_found_and_described() -> None:
-    empty = np.zeros(BUCKETS, np.bool_)
-    empty[2] = True
-    stale = tombstones.find_stale_buckets(make_versions(b1=3, b3=9), empty, make_versions(b1=5, b2=5, b3=5))
+    live, tombstone = bytes(16), b"\x80" + bytes(15)
+    # Bucket 1 has an old row, 2 an old tombstone, 3 an old row that has been repaired, and 4 a recent row.
+    rows = RowDigests.from_lists([bucket << 56 for bucket in (1, 2, 3, 4)], [4, 4, 4, 5], [live, tombstone, live, live])
+    stale = tombstones.find_stale_buckets(rows, make_versions(b1=3, b3=5), tombstones.uniform_versions(5))
     assert np.flatnonzero(stale).tolist() == [1]
     message = tombstones.describe_stale_replica(
         "b:1", stale, make_versions(b1=3), make_versions(b1=5), format_version=lambda version: f"day {version}"
     )
     assert message.startswith("b:1 is stale")
-    for part in ("--force", "since day 3", "older than day 5", "1 of 256"):
+    for part in ("--force", "since day 3", "older than day 5"):
         assert part in message
     assert "never been repaired" in tombstones.describe_stale_replica(
         "b:1", stale, tombstones.zero_versions(), make_versions(b1=5)
@@ -140,30 +141,33 @@ def test_bucket_versions_equal_brute_force(pieces: list[tuple[int, int, int]], b
     assert tombstones.bucket_versions(completed, [local_range])[0] == expected
 
 
-def test_ledger_confirms_only_known_sessions() -> None:
-    ledger = SessionLedger()
-    ledger.record_participation(1, FULL, 5)
-    ledger.record_participation(2, FULL, 6)
-    assert ledger.confirm(3, [FULL]) is None
-    confirmed = ledger.confirm(1, [FULL])
-    assert confirmed is not None
-    assert (confirmed == 5).all()
-    assert ledger.confirm(1, [FULL]) is None, "a session can be confirmed only once"
-    ledger.discard(2)
-    assert ledger.confirm(2, [FULL]) is None
+def make_confirmations(*ranges: TokenRange) -> list[Confirmation]:
+    return [Confirmation(token_range, 3, tombstones.zero_versions()) for token_range in ranges]
 
 
-def test_ledger_merges_ranges_and_evicts_the_oldest_session(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tombstones, "PENDING_SESSIONS_MAX", 2)
-    ledger = SessionLedger()
+def test_ledger_confirms_only_the_joined_ranges_of_known_repairs() -> None:
+    ledger = RepairLedger()
+    ledger.join(1, [FULL], 5)
+    ledger.join(2, [FULL], 6)
+    assert not ledger.confirm(3, make_confirmations(FULL))
+    assert not ledger.confirm(1, make_confirmations(TokenRange(0, 100)))
+    assert not ledger.repaired.by_bucket([FULL]).any()
+    assert not ledger.purgeable.by_bucket([FULL]).any()
+    for _ in range(2):  # A retry changes nothing.
+        assert ledger.confirm(1, make_confirmations(FULL))
+        assert (ledger.repaired.by_bucket([FULL]) == 5).all()
+        assert (ledger.purgeable.by_bucket([FULL]) == 3).all()
+
+
+def test_ledger_merges_ranges_and_evicts_the_oldest_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tombstones, "JOINED_REPAIRS_MAX", 2)
+    ledger = RepairLedger()
     lower, upper = TokenRange(0, 100), TokenRange(101, TOKEN_MAX)
-    ledger.record_participation(1, FULL, 1)
-    ledger.record_participation(2, lower, 5)
-    ledger.record_participation(3, upper, 6)
-    assert ledger.confirm(1, [FULL]) is None
-    first = ledger.confirm(2, [FULL])
-    assert first is not None
-    assert not first.any()
-    second = ledger.confirm(3, [FULL])
-    assert second is not None
-    assert (second == [5] + [6] * 255).all()
+    ledger.join(1, [FULL], 1)
+    ledger.join(2, [lower], 5)
+    ledger.join(3, [upper], 6)
+    assert not ledger.confirm(1, make_confirmations(FULL))
+    assert ledger.confirm(2, make_confirmations(lower))
+    assert not ledger.repaired.by_bucket([FULL]).any()
+    assert ledger.confirm(3, make_confirmations(upper))
+    assert (ledger.repaired.by_bucket([FULL]) == [5] + [6] * 255).all()

@@ -16,7 +16,15 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
-from deletes_model import DeletedRowReturnedError, LiveRowLostError, Model, Replica, RowState, Rules
+from deletes_model import (
+    DeletedRowReturnedError,
+    HealthyReplicaRejectedError,
+    LiveRowLostError,
+    Model,
+    Replica,
+    RowState,
+    Rules,
+)
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -53,7 +61,14 @@ def run_random_histories(rules: Rules, *, seeds: range, mode: PurgeMode = PurgeM
 @pytest.mark.parametrize("mode", [PurgeMode.REPAIR, PurgeMode.TIME])
 def test_random_histories_are_safe_and_cover_the_important_events(mode: PurgeMode) -> None:
     event_counts = run_random_histories(Rules(), seeds=range(80), mode=mode)
-    for event in ("complete", "purged before the end", "late write rejected", "stale replica rejected", "restored"):
+    for event in (
+        "complete",
+        "confirmed without a session",
+        "purged before the end",
+        "late write rejected",
+        "stale replica rejected",
+        "restored",
+    ):
         assert event_counts[event] > 10, event_counts
 
 
@@ -85,7 +100,7 @@ class LatePushBug(Rules):
 
 @pytest.mark.parametrize(
     ("bug", "first_seed"),
-    [(FenceOnlyUnknownKeysBug, 74), (MissingFenceBug, 74), (MissingStaleCheckBug, 268), (LatePushBug, 8)],
+    [(FenceOnlyUnknownKeysBug, 74), (MissingFenceBug, 0), (MissingStaleCheckBug, 48), (LatePushBug, 4)],
 )
 def test_random_histories_find_planted_bugs(bug: type[Rules], first_seed: int) -> None:
     """Random histories expose each planted bug. The search starts at `first_seed`, which is known to expose it."""
@@ -98,13 +113,33 @@ def advance(model: Model, steps: int) -> None:
         model.advance()
 
 
-def repair(model: Model, coordinator: str) -> None:
-    """Run a repair session and all its follow-up steps, without purging any tombstones."""
-    model.start_session(coordinator, restricted=False)
+def finish(model: Model, *, confirm: bool = True) -> None:
+    """Run the rest of the current repair without purging. Unless `confirm` is set, only the coordinator records it."""
     while model.session is not None:
         model.advance()
-    while model.finished_sessions:
+    while confirm and model.finished_sessions:
         model.follow_up(0)
+
+
+def repair(model: Model, coordinator: str, *, restricted: bool = False) -> None:
+    model.start_session(coordinator, restricted=restricted)
+    finish(model)
+
+
+def restore(model: Model, name: str) -> None:
+    model.restore(0, True)
+    model.start(name)
+
+
+def purge_and_restore(model: Model, name: str) -> None:
+    """Back up a replica, repair and purge, and restore it. This is safe only if its repaired watermark is true."""
+    model.back_up(name)
+    repair(model, "A")
+    for replica in model.replicas:
+        model.purge_one(replica)
+    restore(model, name)
+    repair(model, "A")
+    model.check()
 
 
 def delete_between_snapshot_and_fence(model: Model) -> None:
@@ -114,79 +149,151 @@ def delete_between_snapshot_and_fence(model: Model) -> None:
     model.start_session("A", restricted=False)
     advance(model, 1)
     model.receive_write("A", "a", (model.now, True))
-    while model.session is not None:
+    finish(model)
+    purge_and_restore(model, "B")
+
+
+def repair_without_one_replica(model: Model) -> None:
+    model.write("a", False, ("A", "B", "C"))
+    model.write("a", True, ("A", "B"))
+    for _ in range(2):
+        repair(model, "A", restricted=True)
+    repair(model, "A")
+
+
+def push_from_an_abandoned_session(model: Model) -> None:
+    model.write("a", False, ("A",))
+    model.start_session("A", restricted=False)
+    while not model.delayed_pushes:
         model.advance()
-    while model.finished_sessions:
-        model.follow_up(0)
+    model.abandon()
+    model.write("a", True, ("A", "B"))
+    for _ in range(2):
+        repair(model, "A")
+    model.purge_one("B")
+    model.deliver_push(0)
+    model.check()
+
+
+def late_write_after_the_stale_check(model: Model) -> None:
+    model.back_up("B")
+    model.write("a", False, ("A",))
+    model.write("a", True, ("A", "B"))
+    model.write("b", False, ("A", "B"))
+    for _ in range(2):
+        repair(model, "A")
     model.purge_one("A")
-    repair(model, "B")
+    restore(model, "B")
+    repair(model, "A", restricted=True)
+    model.deliver(0)
+    repair(model, "A")
+    model.check()
+
+
+def fill_by_an_unconfirmed_repair(model: Model) -> None:
+    model.back_up("B")
+    model.write("a", False, ("A", "B"))
+    for _ in range(2):
+        repair(model, "A")
+    restore(model, "B")
+    model.replicas["B"].was_away = False  # It is empty, like a node that takes the range over.
+    repair(model, "A", restricted=True)
+    model.crash("B")
+    model.start("B")
+    model.write("b", False, ("A",))
+    repair(model, "A")
+
+
+def overwrite_between_snapshot_and_stale_check(model: Model) -> None:
+    model.write("a", False, ("A", "B"))
+    model.back_up("B")
+    model.write("a", True, ("A", "B"))
+    for _ in range(2):
+        repair(model, "A")
+    model.purge_one("A")
+    restore(model, "B")
+    model.start_session("A", restricted=False)
+    advance(model, 7)  # Both replicas have opened their snapshots.
+    model.write("a", False, ("B",))
+    finish(model)
     model.check()
 
 
 def update_coordinator_after_peer_matched(model: Model) -> None:
     model.write("a", False, ("A", "B", "C"))
-    model.write("a", True, ("C",))
+    model.write("a", True, ("A",))
     model.delayed_writes.clear()
     model.start_session("B", restricted=False)
-    advance(model, 8)  # three fences, three snapshots, the plan, and the push of the tombstone to B
-    assert model.replicas["B"].rows["a"][1]
-    model.abandon()  # before the push to A
+    while model.session is not None and not model.session.pushes:
+        model.advance()
+    model.abandon()  # C equals the coordinator, and neither has received the tombstone.
+    model.back_up("C")
     for _ in range(2):
-        # All replicas report their repaired watermarks, and then the coordinator abandons the session.
-        model.start_session("C", restricted=False)
-        advance(model, 7)
-        model.abandon()
-    assert not model.replicas["A"].rows["a"][1]
-    model.purge_one("B")
-    model.purge_one("C")
-    repair(model, "C")
+        repair(model, "A")
+    model.purge_one("A")
+    restore(model, "C")
+    repair(model, "A")
     model.check()
+
+
+def restore_before_the_confirmation(model: Model) -> None:
+    model.write("a", False, ("A", "B"))
+    model.write("a", True, ("A",))
+    model.start_session("A", restricted=False)
+    advance(model, 4)  # Both replicas have joined the repair.
+    model.back_up("B")
+    finish(model, confirm=False)
+    restore(model, "B")
+    finish(model)
+    purge_and_restore(model, "B")
+
+
+def lose_a_confirmation(model: Model) -> None:
+    model.write("a", False, ("A", "B"))
+    model.start_session("A", restricted=False)
+    finish(model, confirm=False)
+    model.finished_sessions.clear()
+    model.write("b", False, ("A",))
+    repair(model, "A")
 
 
 def crash_during_purge(model: Model) -> None:
     model.write("a", False, ("A", "B"))
     model.back_up("B")
     model.write("a", True, ("A", "B"))
-    repair(model, "A")
+    for _ in range(2):
+        repair(model, "A")
     model.purge_one("A")
     assert "a" not in model.replicas["A"].rows
     model.crash("A")
     model.start("A")
-    model.restore(0, True)
-    model.start("B")
+    restore(model, "B")
     repair(model, "A")
     model.check()
 
 
-class SnapshotBeforeFenceBug(Rules):
-    """A planted bug: the write fence is raised after the snapshot is opened."""
-
-    fence_before_snapshot = False
-
-
-class EarlyConfirmationBug(Rules):
-    """A planted bug: a replica that equals the coordinator counts as repaired, although both may lack rows."""
-
-    confirms_all_at_once = False
-
-
-class PurgeBeforeWatermarkBug(Rules):
-    """A planted bug: tombstones are purged before the purge watermark is recorded."""
-
-    records_before_purge = False
-
-
 @pytest.mark.parametrize(
-    ("bug", "history", "names"),
+    ("rule", "history", "names", "violation"),
     [
-        (SnapshotBeforeFenceBug, delete_between_snapshot_and_fence, "AB"),
-        (EarlyConfirmationBug, update_coordinator_after_peer_matched, "ABC"),
-        (PurgeBeforeWatermarkBug, crash_during_purge, "AB"),
+        ("checks_replica_set", repair_without_one_replica, "ABC", HealthyReplicaRejectedError),
+        ("fence_before_snapshot", delete_between_snapshot_and_fence, "AB", DeletedRowReturnedError),
+        ("leased_ranges_are_unequal", push_from_an_abandoned_session, "AB", DeletedRowReturnedError),
+        ("stale_check_raises_fence", late_write_after_the_stale_check, "AB", DeletedRowReturnedError),
+        ("records_stale_check", fill_by_an_unconfirmed_repair, "AB", HealthyReplicaRejectedError),
+        ("streams_current_rows", overwrite_between_snapshot_and_stale_check, "AB", DeletedRowReturnedError),
+        ("confirms_all_at_once", update_coordinator_after_peer_matched, "ABC", DeletedRowReturnedError),
+        ("restart_clears_ledger", restore_before_the_confirmation, "AB", DeletedRowReturnedError),
+        ("purges_below_earlier_repair", lose_a_confirmation, "AB", HealthyReplicaRejectedError),
+        ("records_before_purge", crash_during_purge, "AB", DeletedRowReturnedError),
     ],
 )
-def test_handwritten_histories_find_rare_bugs(bug: type[Rules], history: Callable[[Model], None], names: str) -> None:
-    model = Model(Rules(), names=names, keys="a")
+def test_handwritten_history_fails_only_without_its_rule(
+    rule: str, history: Callable[[Model], None], names: str, violation: type[AssertionError]
+) -> None:
+    rules = Rules()
+    model = Model(rules, names=names)
     history(model)
     model.heal()
-    with pytest.raises(DeletedRowReturnedError):
-        history(Model(bug(), names=names, keys="a"))
+    setattr(rules, rule, False)
+    with pytest.raises(violation):
+        history(Model(rules, names=names))

@@ -19,6 +19,7 @@ from repair_peers import (
     make_compare_request,
     make_row,
     make_tombstone,
+    make_validate_request,
     send_raw_request,
     sort_by_token,
     wait_until,
@@ -78,22 +79,11 @@ async def expect_rejection(comparison: Awaitable[CompareResult]) -> Rejection:
 
 
 async def test_equal_compare_with_all_optional_fields_fits_in_100_bytes(peers: PeerNetwork) -> None:
-    rows = [make_row(number, make_version(30 * HOUR_SECONDS)) for number in range(20_000)]
+    rows = [make_row(number, make_version(30 * HOUR_SECONDS)) for number in range(2_000)]
     local, remote = peers.add_node(rows), peers.add_node(rows)
-    first = peers.make_client(remote)
-    assert (await first.compare(local.root(), repaired_version=make_version(9 * HOUR_SECONDS))).equal
-    peers.statistics.find_bytes = 0
-    response = await peers.make_client(remote).compare(
-        local.root(),
-        np.full(256, make_version(20 * HOUR_SECONDS), np.uint64),
-        repaired_version=make_version(HOUR_SECONDS),
-        confirmed_session=first.session,
-        purge_version=make_version(10 * HOUR_SECONDS),
-        replicas=(local.endpoint, remote.endpoint),
-    )
-    assert response.equal
-    assert response.repaired_version == make_version(9 * HOUR_SECONDS)
-    assert peers.statistics.find_bytes <= 100, peers.statistics.find_bytes
+    purge_watermarks = np.full(256, make_version(20 * HOUR_SECONDS), np.uint64)
+    assert (await peers.make_client(remote).compare(local.root(), purge_watermarks)).equal
+    assert peers.statistics.find_bytes <= 100
 
 
 async def test_compare_opens_no_session_if_open_session_is_never(peers: PeerNetwork) -> None:
@@ -315,23 +305,19 @@ async def test_reported_purge_watermarks_cover_purge_just_before_snapshot(
 @pytest.mark.parametrize("seconds_ago", [-60.0, -1e9])
 async def test_watermark_in_the_future_is_rejected(peers: PeerNetwork, seconds_ago: float) -> None:
     remote = peers.add_node([make_row(1)])
-    with pytest.raises(PeerError, match="future"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, repaired_version=make_version(seconds_ago))
-    with pytest.raises(PeerError, match="future"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, purge_version=make_version(seconds_ago))
     purge_watermarks = np.full(256, make_version(seconds_ago), np.uint64)
     with pytest.raises(PeerError, match="future"):
-        await peers.make_client(remote).compare(
-            EMPTY_ROOT, purge_watermarks, repaired_version=make_version(HOUR_SECONDS)
-        )
+        await peers.make_client(remote).compare(EMPTY_ROOT, purge_watermarks)
     assert not remote.service.watermarks["kv"].read().fence.any()
     assert remote.service.session_count == 0
 
 
-async def test_repaired_version_is_rejected_without_version_at(peers: PeerNetwork) -> None:
+async def test_watermarks_are_rejected_without_version_at(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)], version_at=None)
     with pytest.raises(PeerError, match="version_at"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, repaired_version=5)
+        await peers.make_client(remote).compare(EMPTY_ROOT, np.full(256, 5, np.uint64))
+    with pytest.raises(PeerError, match="version_at"):
+        await peers.make_client(remote).validate(make_validate_request(as_of=5))
 
 
 async def test_stale_replica_is_rejected_with_recovery_advice(peers: PeerNetwork) -> None:
@@ -414,7 +400,7 @@ async def test_send_target_must_be_another_replica_of_the_range(peers: PeerNetwo
 
 async def test_range_no_longer_replicated_locally_is_rejected(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
-    remote.ring.ring = [ReplicatedRange(LOWER_HALF, (remote.endpoint,), remote.endpoint)]
+    remote.ring.ring = [ReplicatedRange(LOWER_HALF, peers.replicas, remote.endpoint)]
     rejection = await expect_rejection(peers.make_client(remote).compare(EMPTY_ROOT))
     assert rejection.kind is RejectionKind.NOT_A_REPLICA
     client = peers.make_client(remote, token_range=LOWER_HALF)
@@ -425,24 +411,18 @@ async def test_range_no_longer_replicated_locally_is_rejected(peers: PeerNetwork
     assert (remote.service.session_count, client.is_session_open) == (0, False)
 
 
-async def test_compare_is_rejected_if_replica_sets_disagree(peers: PeerNetwork) -> None:
-    local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1)])
-    wrong_replicas = (remote.endpoint,)
-    rejection = await expect_rejection(
-        peers.make_client(remote).compare(
-            local.root(), repaired_version=make_version(HOUR_SECONDS), replicas=wrong_replicas
-        )
-    )
+async def test_coordinator_that_is_not_a_replica_gets_no_session(peers: PeerNetwork) -> None:
+    remote = peers.add_node([make_row(1)])
+    rejection = await expect_rejection(peers.make_client(remote, owner="127.0.0.1:6666").compare(EMPTY_ROOT))
     assert rejection.kind is RejectionKind.NOT_A_REPLICA
-    assert not remote.service.watermarks["kv"].read().fence.any()
-    replicas = (remote.endpoint, local.endpoint)
-    response = await peers.make_client(remote).compare(
-        local.root(), repaired_version=make_version(HOUR_SECONDS), replicas=replicas
-    )
-    assert response.equal
+    client = peers.make_client(remote)
+    await client.compare(EMPTY_ROOT)
+    remote.ring.ring = [ReplicatedRange(FULL, (remote.endpoint,), remote.endpoint)]
+    assert (await expect_rejection(client.compare(EMPTY_ROOT))).kind is RejectionKind.NOT_A_REPLICA
+    assert remote.service.session_count == 0
 
 
-# --- throttling and owner encoding ---
+# --- throttling and lease owners ---
 
 
 async def test_sent_and_received_chunks_are_throttled(peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -458,11 +438,8 @@ async def test_sent_and_received_chunks_are_throttled(peers: PeerNetwork, monkey
     assert all(size > 0 for size in remote.throttled_sizes)
 
 
-async def test_owner_is_encoded_as_index_into_replicas(peers: PeerNetwork) -> None:
-    """A rejection reports the owner's full endpoint, although the request encodes the owner as an index."""
+async def test_lease_rejection_names_the_holder(peers: PeerNetwork) -> None:
     local, remote = peers.add_node(), peers.add_node([make_row(1)])
-    replicas = (remote.endpoint, local.endpoint)
-    first = peers.make_client(remote, owner=local.endpoint)
-    await first.compare(EMPTY_ROOT, repaired_version=make_version(HOUR_SECONDS), replicas=replicas)
+    await peers.make_client(remote, owner=local.endpoint).compare(EMPTY_ROOT)
     rejection = await expect_rejection(peers.make_client(remote, owner="127.0.0.1:9002").compare(local.root()))
     assert rejection.holder == local.endpoint

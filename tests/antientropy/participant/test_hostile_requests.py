@@ -41,7 +41,6 @@ SESSION = 77
     [
         ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION), "root digest"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "root digest"),
-        ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION, repaired_version=b"\x01"), "root digest"),
         ("Compare", make_compare_request(Root(b"x" * 16, 2**63), SESSION), "row count"),
         ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "row count"),
         ("Compare", make_compare_request(EMPTY_ROOT, 0), "session ID"),
@@ -50,13 +49,7 @@ SESSION = 77
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=bytes(3)), "watermarks"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=b"\x08" + bytes(9)), "truncated"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, repaired_version=bytes(9)), "version"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_version=b"\xff" * 8), "future"),
-        (
-            "Compare",
-            make_compare_request(EMPTY_ROOT, SESSION, hash_scheme=2**32 - 1 - (2**32 - 1) % 16 + HASH_VERSION),
-            "epoch",
-        ),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=b"\xff" * 9), "future"),
         ("Locate", pb.LocateRequest(session=SESSION), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\xff" * 50), "INVALID"),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from antientropy import MemoryRowStore, RepairConfig, Replica, Row, StoreCorruptError, TokenRange
+from antientropy import MemoryRowStore, RepairConfig, Row, StoreCorruptError, TokenRange
 from antientropy.core import tombstones
 from antientropy.core.tombstones import encode_versions, uniform_versions
 from antientropy.errors import StaleReplicaError
@@ -33,6 +34,19 @@ def read_bucket(store: MemoryRowStore, bucket: int = 0) -> tuple[int, int, int]:
     """Return the write fence, the repaired version and the purge watermark as a restarted node would read them."""
     stored = WatermarkStore(store).read()
     return int(stored.fence[bucket]), int(stored.repaired[bucket]), int(stored.purge_watermarks[bucket])
+
+
+def confirm(
+    watermarks: WatermarkStore,
+    repair: int,
+    token_range: TokenRange = FULL,
+    *,
+    purged_below: int = 0,
+    purge_version: int = 0,
+    local_ranges: Sequence[TokenRange] = (FULL,),
+) -> None:
+    confirmation = tombstones.Confirmation(token_range, purge_version, uniform_versions(purged_below))
+    watermarks.confirm(repair, [confirmation], local_ranges)
 
 
 @pytest.fixture
@@ -64,7 +78,7 @@ def test_store_with_rows_is_not_new(store: MemoryRowStore, watermarks: Watermark
 
 
 def test_store_with_a_fence_is_not_new(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
-    watermarks.raise_fence(1, bucket_range(0, 0), 50)
+    watermarks.join(1, [bucket_range(0, 0)], 50)
     watermarks.initialize(100, 200)
     assert read_bucket(store) == (50, 0, 0)
 
@@ -87,52 +101,82 @@ def test_creation_version_follows_the_configuration(store: MemoryRowStore, water
         assert read_bucket(store) == (expected, expected, 0)
 
 
-def test_fence_covers_the_range_and_the_peers_purge_watermarks(
+def test_fence_covers_the_joined_ranges(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.join(1, [bucket_range(1, 2), bucket_range(4, 4)], 100)
+    assert [read_bucket(store, bucket)[0] for bucket in range(5)] == [0, 100, 100, 0, 100]
+    watermarks.join(2, [bucket_range(2, 3)], 90)
+    assert [read_bucket(store, bucket) for bucket in range(4)] == [(0, 0, 0), (100, 0, 0), (100, 0, 0), (90, 0, 0)]
+
+
+def test_stale_check_raises_the_fence_to_the_peers_purge_watermarks(
     store: MemoryRowStore, watermarks: WatermarkStore
 ) -> None:
-    watermarks.raise_fence(1, bucket_range(1, 2), 100)
-    assert [read_bucket(store, bucket)[0] for bucket in range(4)] == [0, 100, 100, 0]
-    watermarks.raise_fence(2, bucket_range(2, 3), 90, uniform_versions(50))
-    assert [read_bucket(store, bucket) for bucket in range(4)] == [(50, 0, 0), (100, 0, 0), (100, 0, 0), (90, 0, 0)]
+    assert not watermarks.find_stale_buckets(bucket_range(1, 2), uniform_versions(50)).any()
+    assert [read_bucket(store, bucket)[0] for bucket in range(4)] == [0, 50, 50, 0]
+
+
+@pytest.mark.parametrize("token_range", [FULL, TokenRange(ROW.token, ROW.token)])
+def test_old_rows_from_repair_do_not_make_a_checked_replica_stale_even_after_a_restart(
+    store: MemoryRowStore, watermarks: WatermarkStore, token_range: TokenRange
+) -> None:
+    assert not watermarks.find_stale_buckets(token_range, uniform_versions(50)).any()
+    store.apply([ROW], from_repair=True)
+    for current in (watermarks, WatermarkStore(store)):
+        assert not current.find_stale_buckets(token_range, uniform_versions(50)).any()
+        assert current.find_stale_buckets(token_range, uniform_versions(51)).any(), "it has missed a later purge"
+
+
+def test_stale_check_does_not_vouch_for_other_tokens_of_the_bucket(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    store.apply([ROW])
+    assert not watermarks.find_stale_buckets(TokenRange(0, ROW.token - 1), uniform_versions(50)).any()
+    assert watermarks.find_stale_buckets(FULL, uniform_versions(50)).any()
+
+
+def test_purge_limit_is_capped_by_the_joined_version(watermarks: WatermarkStore) -> None:
+    watermarks.join(1, [bucket_range(0, 0), bucket_range(1, 1)], 100)
+    confirm(watermarks, 1, bucket_range(0, 0), purge_version=60)
+    confirm(watermarks, 1, bucket_range(1, 1), purge_version=900)
+    assert watermarks.get_purge_limits([FULL])[:3].tolist() == [60, 100, 0]
 
 
 def test_unchanged_watermarks_are_not_written(
     store: MemoryRowStore, watermarks: WatermarkStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watermarks.raise_fence(1, FULL, 100)
-    watermarks.confirm(1, [FULL])
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 1)
     for method in ("write_metadata", "purge"):
         monkeypatch.setattr(store, method, lambda *_: pytest.fail("the store was written"))
-    watermarks.raise_fence(2, FULL, 100)
-    watermarks.confirm(2, [FULL])
+    watermarks.join(2, [FULL], 100)
+    confirm(watermarks, 2)
 
 
 def test_confirmed_session_advances_the_repaired_version_of_its_range(watermarks: WatermarkStore) -> None:
-    watermarks.raise_fence(1, bucket_range(1, 2), 100)
-    assert watermarks.read_repaired_version(bucket_range(1, 2)) == 0
-    watermarks.confirm(1, [FULL])
-    assert [watermarks.read_repaired_version(bucket_range(1, last)) for last in (1, 2, 3)] == [100, 100, 0]
+    watermarks.join(1, [bucket_range(1, 2)], 100)
+    assert not watermarks.read().repaired.any()
+    confirm(watermarks, 1, bucket_range(1, 2))
+    assert watermarks.read().repaired[:4].tolist() == [0, 100, 100, 0]
 
 
-def test_unknown_failed_or_pre_restart_session_is_not_confirmed(
+def test_unknown_range_or_pre_restart_repair_is_not_confirmed(
     store: MemoryRowStore, watermarks: WatermarkStore
 ) -> None:
-    watermarks.raise_fence(1, FULL, 100)
-    watermarks.confirm(2, [FULL], uniform_versions(50))
-    WatermarkStore(store).confirm(1, [FULL], uniform_versions(50))
-    watermarks.record_failure(1)
-    watermarks.confirm(1, [FULL], uniform_versions(50))
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 2, purged_below=50)
+    confirm(WatermarkStore(store), 1, purged_below=50)
+    confirm(watermarks, 1, bucket_range(0, 0), purged_below=50)
     assert read_bucket(store) == (100, 0, 0)
 
 
 def test_fence_in_the_future_is_withdrawn_with_its_sessions(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     watermarks.initialize(100, 200)
-    watermarks.raise_fence(1, FULL, 900)
+    watermarks.join(1, [FULL], 900)
     assert watermarks.lower_future_fences(900) is False
     assert watermarks.lower_future_fences(899) is True
     assert read_bucket(store) == (100, 100, 0)
-    watermarks.raise_fence(2, FULL, 300)
-    watermarks.confirm(1, [FULL])
+    watermarks.join(2, [FULL], 300)
+    confirm(watermarks, 1)
     assert read_bucket(store) == (300, 100, 0)
 
 
@@ -141,8 +185,8 @@ def test_purge_watermarks_are_adopted_only_in_the_sessions_buckets_and_without_p
 ) -> None:
     watermarks.initialize(100, 200)
     store.apply([Row(ROW.key, 1, b"", True)], from_repair=True)
-    watermarks.raise_fence(1, bucket_range(ROW_BUCKET, ROW_BUCKET), 150)
-    watermarks.confirm(1, [FULL], uniform_versions(50))
+    watermarks.join(1, [bucket_range(ROW_BUCKET, ROW_BUCKET)], 150)
+    confirm(watermarks, 1, bucket_range(ROW_BUCKET, ROW_BUCKET), purged_below=50)
     assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((150, 150, 50), (100, 100, 0))
     assert store.tombstone_count == 1
 
@@ -153,8 +197,8 @@ def test_bucket_with_rows_outside_the_owned_ranges_is_not_repaired(
 ) -> None:
     store.apply([ROW] * has_row)
     owned = [TokenRange(ROW.token + 1, FULL.last), TokenRange(0, ROW.token - 1)]
-    watermarks.raise_fence(1, FULL, 100)
-    watermarks.confirm(1, owned)
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 1, local_ranges=owned)
     assert [read_bucket(store, ROW_BUCKET + offset)[1] for offset in (-1, 0, 1)] == [100, expected, 100]
 
 
@@ -181,12 +225,19 @@ def test_replica_is_stale_only_if_it_has_unrepaired_rows_below_a_purge(
     purged = np.zeros(256, np.uint64)
     purged[purged_bucket] = purged_below
     config = RepairConfig(version_time=float)
-    with Replica(store) as replica, replica.snapshot(session_range) as snapshot:
-        if is_stale:
-            with pytest.raises(StaleReplicaError, match=r"127\.0\.0\.1:1.*00:01:40.*00:01:41"):
-                check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", config)
-        else:
-            check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", config)
+    if is_stale:
+        with pytest.raises(StaleReplicaError, match=r"127\.0\.0\.1:1.*00:01:40.*00:01:41"):
+            check_not_stale(watermarks, session_range, purged, "127.0.0.1:1", config)
+    else:
+        check_not_stale(watermarks, session_range, purged, "127.0.0.1:1", config)
+
+
+@pytest.mark.parametrize("row", [Row(ROW.key, 100, b"recent"), Row(ROW.key, 1, b"", deleted=True)])
+def test_recent_row_or_old_tombstone_does_not_make_a_replica_stale(
+    store: MemoryRowStore, watermarks: WatermarkStore, row: Row
+) -> None:
+    store.apply([row])
+    assert not watermarks.find_stale_buckets(FULL, uniform_versions(100)).any()
 
 
 def test_stored_names_and_setting_values_are_stable() -> None:
@@ -213,8 +264,8 @@ def test_row_expires_only_if_it_is_a_tombstone_below_its_buckets_watermark(is_to
 def test_purge_watermark_is_adopted_only_up_to_the_repaired_version(
     store: MemoryRowStore, watermarks: WatermarkStore, purged_below: int, adopted: int
 ) -> None:
-    watermarks.raise_fence(1, FULL, 100)
-    watermarks.confirm(1, [FULL], uniform_versions(purged_below))
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 1, purged_below=purged_below)
     assert read_bucket(store) == (100, 100, adopted)
 
 
@@ -233,21 +284,18 @@ def test_withdrawn_fence_stays_above_the_repaired_and_purged_versions(repaired: 
 def test_later_session_supersedes_an_earlier_one_only_if_it_covers_it(
     later_range: TokenRange, later_version: int
 ) -> None:
-    ledger = tombstones.SessionLedger()
-    ledger.record_participation(1, bucket_range(1, 2), 100)
-    ledger.confirm(1, [FULL])
-    ledger.record_participation(2, later_range, later_version)
-    versions = ledger.confirm(2, [FULL])
-    assert versions is not None
-    assert versions[:4].tolist() == [0, 100, 100, 0]
+    versions = tombstones.RangeVersions()
+    versions.record(bucket_range(1, 2), 100)
+    versions.record(later_range, later_version)
+    assert versions.by_bucket([FULL])[:4].tolist() == [0, 100, 100, 0]
 
 
 def test_renewed_session_is_the_last_to_be_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tombstones, "PENDING_SESSIONS_MAX", 2)
-    ledger = tombstones.SessionLedger()
-    for session in (1, 2, 1, 3):
-        ledger.record_participation(session, FULL, 100)
-    assert [ledger.confirm(session, [FULL]) is not None for session in (1, 2, 3)] == [True, False, True]
+    monkeypatch.setattr(tombstones, "JOINED_REPAIRS_MAX", 2)
+    ledger, confirmations = tombstones.RepairLedger(), [tombstones.Confirmation(FULL, 0, uniform_versions(0))]
+    for repair in (1, 2, 1, 3):
+        ledger.join(repair, [FULL], 100)
+    assert [bool(ledger.confirm(repair, confirmations)) for repair in (1, 2, 3)] == [True, False, True]
 
 
 @pytest.mark.parametrize(("now", "offset", "expected"), [(1000, 0, 900), (50, 0, 0), (50, 7, 7), (1000, -2000, 0)])
@@ -259,12 +307,9 @@ def test_purge_by_age_subtracts_the_grace_period_and_is_never_negative(now: int,
 def test_rows_outside_the_sessions_range_do_not_make_a_replica_stale(
     store: MemoryRowStore, watermarks: WatermarkStore
 ) -> None:
-    # A tree of depth 1 has 16 leaves, so a row makes 16 buckets look occupied.
     store.apply([ROW])
-    purged = uniform_versions(100)
-    purged[ROW_BUCKET] = 0
-    with Replica(store, tree_depth=1) as replica, replica.snapshot(bucket_range(ROW_BUCKET, ROW_BUCKET)) as snapshot:
-        check_not_stale(watermarks, snapshot, purged, "127.0.0.1:1", RepairConfig())
+    for token_range in (TokenRange(0, ROW.token - 1), TokenRange(ROW.token + 1, FULL.last)):
+        check_not_stale(watermarks, token_range, uniform_versions(100), "127.0.0.1:1", RepairConfig())
 
 
 def test_no_transition_lowers_a_watermark() -> None:
@@ -292,6 +337,6 @@ def test_confirmation_closes_the_snapshot_that_it_reads(
 ) -> None:
     reader = Mock(wraps=store.read())
     monkeypatch.setattr(store, "read", lambda: reader)
-    watermarks.raise_fence(1, FULL, 100)
-    watermarks.confirm(1, [TokenRange(1, FULL.last)])
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 1, local_ranges=[TokenRange(1, FULL.last)])
     reader.close.assert_called_once()

@@ -1,0 +1,326 @@
+"""Repair with an application's own membership, whose free token ranges cut through buckets and change hands.
+
+The tests that move ranges follow the recipe in docs/repair.md, with the callback that the guide shows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import pytest
+from token_ring import TokenRing, compute_ring, find_range, make_keys, token_ring
+
+from antientropy import RepairOptions, RepairState, RowDigests, SelectedRange, TokenRange
+from antientropy.stores.memory import MemoryReader
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
+
+GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
+
+
+async def hand_off(ring: TokenRing) -> list[str]:
+    """Run the guide's example on every node that has tokens, and return the outcomes that are not complete."""
+    namespace: dict[str, Any] = {}
+    exec(
+        next(code for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if "def hand_off" in code), namespace
+    )
+    ring.clock.offset_seconds += 7_200
+    services = [ring.services[endpoint] for endpoint in ring.tokens if endpoint in ring.services]
+    outcomes = [await namespace["hand_off"](service, "kv", ring.release) for service in services]
+    await ring.purge()
+    return [outcome.message for outcome in outcomes if outcome.state is not RepairState.COMPLETED]
+
+
+async def write_delete_and_purge(ring: TokenRing) -> None:
+    ring.write(make_keys(0, 600))
+    ring.write(make_keys(0, 100), delete=True)
+    for _ in range(2):
+        assert not await ring.run_round()
+    assert ring.count_tombstones() == 0
+
+
+async def check_deletes_are_purged(ring: TokenRing) -> None:
+    ring.write(make_keys(100, 200), delete=True)
+    for _ in range(2):
+        assert not await ring.run_round()
+    assert (ring.count_tombstones(), ring.audit()) == (0, {})
+
+
+# --- ranges that move ---
+
+
+@pytest.mark.parametrize("keeps_previous_replicas", [False, True])
+@pytest.mark.parametrize("tokens_per_node", [1, 8])
+async def test_node_that_takes_over_after_a_purge_is_filled_although_clients_have_written_to_it(
+    tokens_per_node: int, keeps_previous_replicas: bool
+) -> None:
+    async with token_ring(6, tokens_per_node, keeps_previous_replicas=keeps_previous_replicas) as ring:
+        await write_delete_and_purge(ring)
+        await ring.remove_dead("n5:1")
+        ring.write(make_keys(600, 900))
+        assert not await ring.run_round()
+        assert ring.audit() == {}
+        await check_deletes_are_purged(ring)
+
+
+@pytest.mark.parametrize("has_purged", [True, False])
+async def test_takeover_survives_an_incomplete_repair_and_a_restart(has_purged: bool) -> None:
+    """The old rows that a new replica received from an unconfirmed repair do not make it stale."""
+    async with token_ring(6, 2) as ring:
+        if has_purged:
+            await write_delete_and_purge(ring)
+        else:
+            ring.write(make_keys(0, 600))
+            for _ in range(2):
+                assert not await ring.run_round()
+        await ring.remove_dead("n5:1")
+        await ring.stop("n4:1")
+        assert await ring.run_round(), "a replica is down, so some repairs are partial"
+        ring.write(make_keys(200, 300), delete=True)
+        await ring.purge()
+        await ring.restart(ring.services)
+        await ring.start("n4:1")
+        assert not await ring.run_round()
+        assert ring.audit() == {}
+
+
+@pytest.mark.parametrize(("node_count", "joining", "leaving"), [(6, 1, 0), (3, 3, 0), (5, 0, 2), (3, 3, 3)])
+async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joining: int, leaving: int) -> None:
+    async with token_ring(node_count, 4) as ring:
+        await write_delete_and_purge(ring)
+        await ring.add(joining)
+        for endpoint in list(ring.tokens)[:leaving]:
+            ring.decommission(endpoint)
+        ring.write(make_keys(600, 700))
+        ring.write(make_keys(500, 550), delete=True)
+        assert not await hand_off(ring)
+        assert ring.audit() == {}
+        await check_deletes_are_purged(ring)
+
+
+async def test_rows_are_stranded_without_the_recipe() -> None:
+    async with token_ring(3, 4, keeps_previous_replicas=False) as ring:
+        ring.write(make_keys(0, 600))
+        await ring.add(6)
+        assert not await ring.run_round()
+        assert ring.audit().keys() == {"missing", "misplaced"}
+
+
+async def test_previous_replica_that_is_down_is_kept_until_it_has_handed_over_its_rows() -> None:
+    async with token_ring(3, 4) as ring:
+        ring.write(make_keys(0, 300))
+        ring.write(make_keys(300, 600), skip=["n1:1", "n2:1"])
+        await ring.stop("n0:1")
+        await ring.add(3)
+        assert await hand_off(ring)
+        assert all("n0:1" in part.replicas for part in ring.parts)
+        await ring.start("n0:1")
+        assert not await hand_off(ring)
+        assert ring.audit() == {}
+
+
+async def test_dead_replica_blocks_purging_until_an_operator_removes_it() -> None:
+    async with token_ring(4, 2) as ring:
+        ring.write(make_keys(0, 300))
+        await ring.stop("n3:1")
+        ring.write(make_keys(0, 100), delete=True)
+        for _ in range(3):
+            assert await hand_off(ring)
+        blocked = [
+            key for key in make_keys(0, 100) if "n3:1" in find_range(ring.owners, ring.written[key].token).replicas
+        ]
+        assert ring.count_tombstones() >= 2 * len(blocked) > 0
+        await ring.remove_dead("n3:1")
+        assert not await hand_off(ring)
+        await check_deletes_are_purged(ring)
+
+
+async def test_range_that_returns_after_it_was_dropped_resurrects_nothing() -> None:
+    async with token_ring(3, 4) as ring:
+        await write_delete_and_purge(ring)
+        await ring.add(2)
+        assert not await hand_off(ring)
+        await check_deletes_are_purged(ring)
+        for endpoint in ("n3:1", "n4:1"):
+            ring.decommission(endpoint)
+        ring.write(make_keys(600, 700))
+        assert not await hand_off(ring)
+        assert ring.audit() == {}
+
+
+async def test_rows_that_were_not_dropped_are_logged_and_dropping_them_unblocks_purging(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with token_ring(4, 8, keeps_previous_replicas=False) as ring:
+        ring.write(make_keys(0, 2_000))
+        await ring.add()
+        ring.write(make_keys(0, 500), delete=True)
+        for _ in range(3):
+            assert not await ring.run_round()
+        assert ring.count_tombstones()
+        assert "drop_range" in caplog.text
+        for part in ring.owners:
+            for endpoint in ring.stores.keys() - part.replicas:
+                ring.stores[endpoint].drop_range(part.token_range)
+        await check_deletes_are_purged(ring)
+
+
+# --- the cost of equal replicas ---
+
+
+@pytest.mark.parametrize("tokens_per_node", [1, 16, 256])
+async def test_equal_replicas_take_two_round_trips_and_read_no_rows_once_the_range_ends_are_known(
+    tokens_per_node: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows_read, calls, digests = 0, Counter[tuple[str, str]](), MemoryReader.digests
+
+    def count_rows(reader: MemoryReader, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        nonlocal rows_read
+        for rows in digests(reader, ranges):
+            rows_read += len(rows)
+            yield rows
+
+    def count_call(crossing: Crossing) -> None:
+        if crossing.is_request:
+            calls[crossing.destination, crossing.method] += 1
+
+    async with token_ring(6, tokens_per_node) as ring:
+        ring.write(make_keys(0, 6_000))
+        await ring.restart(ring.services)
+        monkeypatch.setattr(MemoryReader, "digests", count_rows)
+        ring.network.faults = count_call
+        peers = {peer for part in ring.views["n0:1"].local_ranges for peer in part.replicas} - {"n0:1"}
+        for number in range(2):
+            rows_read = 0
+            calls.clear()
+            ring.clock.offset_seconds += 7_200
+            last = await ring.repair("n0:1")
+            assert (last.state, last.statistics.round_trips) == (RepairState.COMPLETED, 2)
+            assert calls == {(peer, method): 1 for peer in peers for method in ("Validate", "Confirm")}
+            ring.write(make_keys(6_000 + 100 * number, 6_100 + 100 * number))
+        assert rows_read == 0
+
+
+# --- restarts ---
+
+
+@pytest.mark.parametrize(("node_count", "tokens_per_node"), [(3, 1), (5, 8)])
+async def test_second_repair_purges_although_every_node_restarts_between_repairs(
+    node_count: int, tokens_per_node: int
+) -> None:
+    async with token_ring(node_count, tokens_per_node) as ring:
+        ring.write(make_keys(0, 300), delete=True)
+        counts = []
+        for _ in range(2):
+            await ring.restart(ring.services)
+            assert not await ring.run_round()
+            counts.append(ring.count_tombstones())
+        assert counts == [900, 0]
+
+
+async def test_different_coordinators_complete_the_two_repairs_that_a_purge_needs() -> None:
+    async with token_ring(3, 1) as ring:
+        ring.write(make_keys(0, 100), delete=True)
+        for endpoint in ("n0:1", "n1:1"):
+            ring.clock.offset_seconds += 7_200
+            await ring.repair(endpoint)
+            await ring.purge()
+        assert ring.count_tombstones() == 0
+
+
+async def test_lost_confirmation_delays_the_purge_by_one_repair() -> None:
+    async with token_ring(3, 1) as ring:
+        ring.write(make_keys(0, 100), delete=True)
+        ring.network.faults = lambda crossing: (
+            Fault(FaultKind.KILL) if (crossing.method, crossing.destination) == ("Confirm", "n2:1") else None
+        )
+        counts = []
+        for _ in range(3):
+            ring.clock.offset_seconds += 7_200
+            assert (await ring.repair("n0:1")).state is RepairState.COMPLETED
+            await ring.purge()
+            counts.append(ring.count_tombstones())
+            ring.network.faults = lambda _crossing: None
+            await ring.restart(["n2:1"])
+        assert counts == [300, 300, 0]
+
+
+# --- faults in single ranges ---
+
+
+@pytest.mark.parametrize("is_ahead", [True, False], ids=["peer knows one more node", "peer knows one node less"])
+async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: bool) -> None:
+    async with token_ring(6, 8) as ring:
+        ring.write(make_keys(0, 1_500), skip=["n1:1"])
+        shared = [part for part in ring.parts if {"n0:1", "n1:1"} <= set(part.replicas)]
+        other_ring = compute_ring(
+            ring.tokens | {"n9:1": [shared[0].token_range.last - 1]}
+            if is_ahead
+            else {endpoint: tokens for endpoint, tokens in ring.tokens.items() if endpoint != "n5:1"}
+        )
+        ring.views["n1:1"].adopt(other_ring)
+        repaired: list[SelectedRange] = []
+
+        async def record(ranges: Sequence[SelectedRange]) -> None:
+            repaired.extend(ranges)
+
+        last = await ring.repair("n0:1", on_repaired=record)
+        assert last.state is RepairState.PARTIAL
+        assert re.search(r"tokens .*n1:1 .*ring has changed", last.message)
+        disputed: list[TokenRange] = []
+        for replicas, group in groupby(ring.parts, key=lambda part: part.replicas):
+            adjacent = [part.token_range for part in group]  # These are repaired as one range.
+            merged = TokenRange(adjacent[0].first, adjacent[-1].last)
+            if any(part.replicas != replicas for part in other_ring if part.token_range.intersection(merged)):
+                disputed.append(merged)
+        outcomes = Counter[tuple[bool, bool, bool]]()
+        for row in ring.written.values():
+            replicas = find_range(ring.parts, row.token).replicas
+            if {"n0:1", "n1:1"} <= set(replicas):
+                is_agreed = not any(part.contains(row.token) for part in disputed)
+                is_reported = any(selection.token_range.contains(row.token) for selection in repaired)
+                outcomes[is_agreed, is_reported, ring.stores["n1:1"].get(row.key) == row] += 1
+        assert outcomes.keys() == {(True, True, True), (False, False, False)}, outcomes
+
+
+async def test_stale_range_of_a_peer_does_not_stop_its_other_ranges() -> None:
+    async with token_ring(5, 4) as ring:
+        ring.write(make_keys(0, 600))
+        shared = [
+            row for row in ring.written.values() if {"n0:1", "n1:1"} <= set(find_range(ring.parts, row.token).replicas)
+        ]
+        old_row = min(shared, key=lambda row: row.token)
+        ring.write([old_row.key], delete=True)
+        for _ in range(2):
+            assert not await ring.run_round()
+        # The peer comes back with a deleted row, and without its record of repairs.
+        await ring.stop("n1:1")
+        store = ring.stores["n1:1"] = type(ring.stores["n1:1"])()
+        store.apply([old_row])
+        await ring.start("n1:1")
+        last = await ring.repair("n0:1")
+        assert last.state is RepairState.PARTIAL
+        assert "n1:1 is stale" in last.message
+        assert ring.stores["n0:1"].get(old_row.key) is None
+        replicas = find_range(ring.parts, old_row.token).replicas
+        others = [row for row in shared if find_range(ring.parts, row.token).replicas != replicas]
+        assert others
+        assert store.get_many([row.key for row in others]) == others
+
+
+async def test_requested_tokens_that_are_not_held_are_skipped_and_mentioned() -> None:
+    async with token_ring(6, 2) as ring:
+        ring.write(make_keys(0, 300), skip=["n0:1"])
+        last = await ring.repair("n0:1", RepairOptions(token_ranges=(TokenRange.full(),)))
+        assert last.state is RepairState.COMPLETED
+        assert "only the requested tokens" in last.message
+        assert ring.audit() == {}
+
+
+async def test_sole_replica_purges_its_tombstones() -> None:
+    async with token_ring(1, 4) as ring:
+        await write_delete_and_purge(ring)

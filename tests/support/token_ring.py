@@ -1,0 +1,240 @@
+"""A cluster whose application places rows itself, on a ring of free tokens, with its own ``Membership``."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from random import Random
+
+from repair_cluster import Clock
+
+from antientropy import (
+    MemoryRowStore,
+    RepairConfig,
+    RepairOptions,
+    RepairService,
+    RepairState,
+    RepairUpdate,
+    ReplicatedRange,
+    Row,
+    TokenRange,
+    token_of,
+)
+from antientropy.coordinator.coordinator import RepairedCallback
+from antientropy.core.tokens import TOKEN_MAX
+from antientropy.testing.transport import MemoryTransport, serve
+from peerkit.rpc.fake_network import MemoryNetwork
+
+CONFIG = RepairConfig(
+    version_at=lambda seconds: int(seconds * 1e6),
+    version_time=lambda version: version / 1e6,
+    purge_interval_seconds=3_600.0,  # The tests purge explicitly.
+    in_flight_seconds=0.0,
+)
+
+
+def make_keys(first: int, stop: int) -> list[bytes]:
+    return [b"key%d" % number for number in range(first, stop)]
+
+
+def compute_ring(tokens: dict[str, list[int]], factor: int = 3) -> list[ReplicatedRange]:
+    """Return all ranges, each replicated by the next `factor` nodes on the ring."""
+    points = sorted((token, endpoint) for endpoint, own in tokens.items() for token in own)
+    parts, first = [], 0
+    for index, (last, primary) in enumerate([*points, (TOKEN_MAX, points[0][1])]):
+        replicas: set[str] = set()
+        while len(replicas) < min(factor, len(tokens)):
+            replicas.add(points[index % len(points)][1])
+            index += 1  # noqa: PLW2901 - walks the ring from this point
+        parts.append(ReplicatedRange(TokenRange(first, last), tuple(sorted(replicas)), primary))
+        first = last + 1
+    return parts
+
+
+def find_range(parts: Sequence[ReplicatedRange], token: int) -> ReplicatedRange:
+    return parts[bisect_left(parts, token, key=lambda part: part.token_range.last)]
+
+
+@dataclass
+class View:
+    """One node's membership."""
+
+    local_endpoint: str
+    is_alive: Callable[[str], bool]
+    local_ranges: list[ReplicatedRange] = field(default_factory=list)
+
+    def adopt(self, parts: Iterable[ReplicatedRange]) -> None:
+        self.local_ranges = [part for part in parts if self.local_endpoint in part.replicas]
+
+    def ranges(self, keyspace: str) -> list[ReplicatedRange]:
+        return self.local_ranges
+
+    def datacenter(self, endpoint: str) -> str:
+        return ""
+
+
+class TokenRing:
+    """The nodes, their placement, and an oracle of all writes.
+
+    `owners` is where the rows belong. `parts` is what the memberships report, which includes previous replicas.
+    """
+
+    def __init__(self, tokens_per_node: int, *, keeps_previous_replicas: bool) -> None:
+        self.network, self.clock = MemoryNetwork(), Clock()
+        self.tokens: dict[str, list[int]] = {}
+        self.stores: dict[str, MemoryRowStore] = {}
+        self.services: dict[str, RepairService] = {}
+        self.views: dict[str, View] = {}
+        self.owners: list[ReplicatedRange] = []
+        self.parts: list[ReplicatedRange] = []
+        self.written: dict[bytes, Row] = {}
+        self._tokens_per_node = tokens_per_node
+        self._keeps_previous_replicas = keeps_previous_replicas
+
+    # --- topology ---
+
+    async def add(self, count: int = 1) -> None:
+        endpoints = [f"n{len(self.stores) + number}:1" for number in range(count)]
+        for endpoint in endpoints:
+            self.tokens[endpoint] = [token_of(f"{endpoint}/{n}".encode()) for n in range(self._tokens_per_node)]
+            self.stores[endpoint] = MemoryRowStore()
+            self.views[endpoint] = View(endpoint, lambda peer: peer in self.services)
+        self._move_ranges()
+        for endpoint in endpoints:
+            await self.start(endpoint)
+
+    def decommission(self, endpoint: str) -> None:
+        del self.tokens[endpoint]
+        self._move_ranges()
+
+    async def remove_dead(self, endpoint: str) -> None:
+        """Do what an operator does once a node is lost for good."""
+        if endpoint in self.services:
+            await self.stop(endpoint)
+        self.decommission(endpoint)
+        self._publish([replace(part, replicas=tuple(sorted(set(part.replicas) - {endpoint}))) for part in self.parts])
+
+    def _move_ranges(self) -> None:
+        self.owners = compute_ring(self.tokens)
+        if not (self._keeps_previous_replicas and self.parts):
+            self._publish(self.owners)
+            return
+        parts, first = [], 0
+        for last in sorted({part.token_range.last for part in (*self.parts, *self.owners)}):
+            previous, current = find_range(self.parts, last), find_range(self.owners, last)
+            replicas = tuple(sorted({*previous.replicas, *current.replicas}))
+            parts.append(ReplicatedRange(TokenRange(first, last), replicas, current.primary))
+            first = last + 1
+        self._publish(parts)
+
+    def _publish(self, parts: list[ReplicatedRange]) -> None:
+        self.parts = parts
+        for view in self.views.values():
+            view.adopt(parts)
+
+    async def release(self, token_range: TokenRange, repaired_replicas: tuple[str, ...]) -> None:
+        """Remove the previous replicas of a repaired range from all memberships, and then drop their rows."""
+        drops, parts = [], []
+        for part in self.parts:
+            owners = find_range(self.owners, part.token_range.last).replicas
+            is_repaired = token_range.intersection(part.token_range) == part.token_range
+            if is_repaired and part.replicas == repaired_replicas:
+                drops += [(endpoint, part.token_range) for endpoint in set(part.replicas) - set(owners)]
+                parts.append(replace(part, replicas=owners))
+            else:
+                parts.append(part)
+        if drops:
+            self._publish(parts)
+        for endpoint, dropped_range in drops:
+            self.stores[endpoint].drop_range(dropped_range)
+
+    # --- processes ---
+
+    async def start(self, endpoint: str) -> None:
+        service = RepairService(
+            {"kv": self.stores[endpoint]},
+            self.views[endpoint],
+            CONFIG,
+            transport=MemoryTransport(self.network, endpoint),
+            random=Random(f"{endpoint} {self.clock.offset_seconds}"),
+            clock=self.clock,
+        )
+        serve(self.network, endpoint, service.peer_service)
+        await service.start()
+        await service.describe("kv")  # This waits for the index.
+        self.services[endpoint] = service
+
+    async def stop(self, endpoint: str) -> None:
+        self.network.kill(endpoint)
+        await self.services.pop(endpoint).stop()
+
+    async def restart(self, endpoints: Iterable[str]) -> None:
+        for endpoint in list(endpoints):
+            await self.stop(endpoint)
+            await self.start(endpoint)
+
+    # --- rows ---
+
+    def write(self, keys: Iterable[bytes], *, delete: bool = False, skip: Collection[str] = ()) -> None:
+        """Write or delete each key on those of its owners that are running."""
+        version = int(self.clock() * 1e6)
+        rows: dict[str, list[Row]] = {endpoint: [] for endpoint in self.stores}
+        for key in keys:
+            row = self.written[key] = Row(key, version, b"" if delete else b"value", deleted=delete)
+            for endpoint in find_range(self.owners, row.token).replicas:
+                rows[endpoint].append(row)
+        for endpoint in self.services.keys() - skip:
+            self.stores[endpoint].apply(rows[endpoint])
+        self.clock.offset_seconds += 1
+
+    async def repair(
+        self, endpoint: str, options: RepairOptions | None = None, on_repaired: RepairedCallback | None = None
+    ) -> RepairUpdate:
+        return [update async for update in self.services[endpoint].repair("kv", options, on_repaired=on_repaired)][-1]
+
+    async def run_round(self, on_repaired: RepairedCallback | None = None) -> list[str]:
+        """Let two hours pass, repair all primary ranges, purge, and return the outcomes that are not complete."""
+        self.clock.offset_seconds += 7_200
+        options = RepairOptions(primary_only=True)
+        outcomes = [await self.repair(one, options, on_repaired) for one in self.tokens if one in self.services]
+        await self.purge()
+        return [outcome.message for outcome in outcomes if outcome.state is not RepairState.COMPLETED]
+
+    async def purge(self) -> None:
+        for service in self.services.values():
+            await service._maintenance.purge("kv")
+
+    def count_tombstones(self) -> int:
+        return sum(self.stores[endpoint].tombstone_count for endpoint in self.services)
+
+    def audit(self) -> dict[str, int]:
+        """Count the copies on running nodes that are missing, resurrected, or on a node that does not own them."""
+        errors = Counter[str]()
+        for endpoint in self.services:
+            stored = {row.key: row for row in self.stores[endpoint].scan(limit=len(self.written) + 1)}
+            for key, row in self.written.items():
+                if endpoint not in find_range(self.owners, row.token).replicas:
+                    errors["misplaced"] += key in stored
+                elif row.deleted:
+                    errors["resurrected"] += stored.get(key, row) != row
+                else:
+                    errors["missing"] += stored.get(key) != row
+        return dict(+errors)
+
+
+@asynccontextmanager
+async def token_ring(
+    node_count: int, tokens_per_node: int, *, keeps_previous_replicas: bool = True
+) -> AsyncIterator[TokenRing]:
+    """Run a ring with three replicas of each range on the in-memory network."""
+    ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas)
+    try:
+        await ring.add(node_count)
+        yield ring
+    finally:
+        for endpoint in list(ring.services):
+            await ring.stop(endpoint)
+        await ring.network.close()
