@@ -327,11 +327,12 @@ def _describe_partition(roster: Roster, partition: int, alive: Collection[str], 
 def _describe_handoff(node: AdministeredNode) -> pb.Handoff:
     status, roster = node.status(), node.roster
     kinds = _classify_partitions(roster, roster.members[node.gossiper.host_id])
+    unreceived = [part for part, kind in enumerate(kinds) if kind == "o" and not roster.are_owners_complete(part)]
     waits_for = {
         roster.endpoints[owner]
-        for partition, kind in enumerate(kinds)
+        for partition in unreceived
         for owner in roster.owners[partition]
-        if kind == "o" and roster.members[owner].partitions[partition] != PartitionState.COMPLETE
+        if roster.members[owner].partitions[partition] != PartitionState.COMPLETE
     }
     return pb.Handoff(
         owned_count=status.owned,
@@ -343,4 +344,5 @@ def _describe_handoff(node: AdministeredNode) -> pb.Handoff:
         repair_id="" if status.repair is None else status.repair.repair_id,
         repair_ratio=0.0 if status.repair is None else status.repair.progress,
         waits_for=sorted(waits_for),
+        unreceived_count=len(unreceived),
     )

@@ -119,6 +119,8 @@ class Handoff:
         self._placed_at, self._drainable_since = 0.0, math.inf
         self._empty_lock = asyncio.Lock()
         """Held while rows are dropped, and while an empty partition is opened."""
+        self._releasing: frozenset[int] = frozenset()
+        """The partitions whose release is being saved. Waiters are woken before they are added to ``_undropped``."""
         self._undropped: set[int] = set()
         """The released partitions whose rows are still in the store."""
         self._update: RepairUpdate | None = None
@@ -134,7 +136,7 @@ class Handoff:
         states = ring.member.partitions
         owned = {partition for partition, owners in enumerate(ring.roster.owners) if ring.host_id in owners}
         incoming = [partition for partition in owned if states[partition] != PartitionState.COMPLETE]
-        outgoing = {*ring.member.find_partitions(*LISTED_STATES), *self._undropped} - owned
+        outgoing = {*ring.member.find_partitions(*LISTED_STATES), *self._releasing, *self._undropped} - owned
         return HandoffStatus(
             owned=len(owned),
             incoming=len(incoming),
@@ -357,9 +359,13 @@ class Handoff:
             # A session that is open could store rows after the drop, or find that they have vanished.
             and not self._service.peer_service.is_leased(self._keyspace, PARTITION_RANGES[partition])
         }
-        with ring.withdraw(frozenset(releasable)):
-            await self._set_unchanged(releasable, PartitionState.NONE)
-            self._undropped.update(releasable)
+        self._releasing = frozenset(releasable)
+        try:
+            with ring.withdraw(self._releasing):
+                await self._set_unchanged(releasable, PartitionState.NONE)
+                self._undropped.update(releasable)
+        finally:
+            self._releasing = frozenset()
         if releasable:
             logger.info("handoff: partitions that all owners have, and that will be dropped: %d", len(releasable))
 

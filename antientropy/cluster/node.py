@@ -8,9 +8,10 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import ClassVar, Final, Self
 
@@ -39,6 +40,8 @@ logger = get_logger(__name__)
 
 #: The maximum number of concurrent calls from operators.
 _ADMIN_CALLS_MAX: Final = 64
+#: The longest time that the status page waits for the data of a section.
+_OVERVIEW_TIMEOUT_SECONDS: Final = 30.0
 
 
 class ReplicaNode:
@@ -241,13 +244,14 @@ class ReplicaNode:
 
         loop = asyncio.get_running_loop()
 
-        def get_overview() -> object:
-            return asyncio.run_coroutine_threadsafe(self._build_overview(), loop).result()
+        def fetch(build: Callable[[], Coroutine[None, None, object]]) -> object:
+            # A page that is still open outlives the node, and possibly its event loop.
+            if self._stop_task is not None:
+                return None
+            return asyncio.run_coroutine_threadsafe(build(), loop).result(_OVERVIEW_TIMEOUT_SECONDS)
 
-        def get_ring() -> object:
-            return asyncio.run_coroutine_threadsafe(self._build_ring_overview(), loop).result()
-
-        listener = WebListener(WebPage(self.gossiper, repairs=get_overview, ring=get_ring), address)
+        repairs, ring = partial(fetch, self._build_overview), partial(fetch, self._build_ring_overview)
+        listener = WebListener(WebPage(self.gossiper, repairs=repairs, ring=ring), address)
         self._exit_stack.push_async_callback(asyncio.to_thread, listener.close)
         return listener.address
 

@@ -1333,6 +1333,7 @@ class Handoff(_message.Message):
     REPAIR_ID_FIELD_NUMBER: _builtins.int
     REPAIR_RATIO_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    UNRECEIVED_COUNT_FIELD_NUMBER: _builtins.int
     owned_count: _builtins.int
     """The numbers of partitions, as in RingMember. A partition is outgoing until its rows have been dropped."""
     incoming_count: _builtins.int
@@ -1346,6 +1347,8 @@ class Handoff(_message.Message):
     """The ID of the repair that is streaming partitions, or empty if none is running."""
     repair_ratio: _builtins.float
     """The fraction of that repair that is done, from 0 to 1."""
+    unreceived_count: _builtins.int
+    """The number of outgoing partitions that are not complete on all of their owners yet."""
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The other owners that have yet to complete one of the outgoing partitions."""
@@ -1362,10 +1365,11 @@ class Handoff(_message.Message):
         repair_id: _builtins.str = ...,
         repair_ratio: _builtins.float = ...,
         waits_for: _abc.Iterable[_builtins.str] | None = ...,
+        unreceived_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "repair_id", b"repair_id", "repair_ratio", b"repair_ratio", "rows_dropped", b"rows_dropped", "rows_streamed", b"rows_streamed", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "repair_id", b"repair_id", "repair_ratio", b"repair_ratio", "rows_dropped", b"rows_dropped", "rows_streamed", b"rows_streamed", "unreceived_count", b"unreceived_count", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

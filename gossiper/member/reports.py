@@ -88,7 +88,12 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaveReport:
-    """The result of leaving the cluster, listing the live peers that did and did not acknowledge the departure."""
+    """The result of leaving the cluster.
+
+    Attributes:
+        informed_peers: The endpoints of the live peers that acknowledged the departure.
+        uninformed_peers: The endpoints of the live peers that did not acknowledge it in time.
+    """
 
     informed_peers: tuple[str, ...]
     uninformed_peers: tuple[str, ...]

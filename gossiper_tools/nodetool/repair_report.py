@@ -220,7 +220,7 @@ def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_a
     lines += format_fitted_table(rows)
     if len(visible_ranges) < len(ranges):
         lines.append(
-            f"... and {len(ranges) - len(visible_ranges):,} more that were repaired more recently; use -v to show all"
+            f"... and {len(ranges) - len(visible_ranges):,} more, which are no older than these; use -v to show all"
         )
     if unknown_ranges:
         unreachable_replicas = ", ".join(

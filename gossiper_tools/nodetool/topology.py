@@ -75,9 +75,13 @@ def _follow_handoff(
                 if handoff.blocker and handoff.blocker != last_blocker:
                     display.write(f"Blocked: {to_single_line(handoff.blocker)}")
                 total_count, last_blocker = max(total_count, handoff.outgoing_count), handoff.blocker
-                amounts, wait = f"{format_count(handoff.outgoing_count, 'partition')} left", describe_wait(handoff)
+                amounts = (
+                    f"{total_count - handoff.unreceived_count} of {format_count(total_count, 'partition')} received"
+                )
+                wait = describe_wait(handoff)
                 state = f" ({amounts}; {wait})" if wait else f" ({amounts})"
-                display.update("handoff", 1 - handoff.outgoing_count / max(1, total_count), amounts, wait)
+                # Partitions are dropped together at the end, so their number would show no progress until then.
+                display.update("handoff", min(0.99, 1 - handoff.unreceived_count / max(1, total_count)), amounts, wait)
     except KeyboardInterrupt:
         raise InterruptedCommandError(f"interrupted{state}; {continuation}") from None
     except TimeoutError:

@@ -24,6 +24,7 @@ from fake_repair import (
     make_update,
     serve_repair_admin,
 )
+from token_ring import token_ring
 
 from antientropy import admin
 from antientropy.core.modes import RepairMode
@@ -182,6 +183,16 @@ async def test_describe_replica_returns_replica_details() -> None:
         held_ratios=dict.fromkeys(REPLICAS, 1.0),
     )
     assert code is Code.NOT_FOUND
+
+
+async def test_describe_replica_on_a_ring_of_free_tokens_reports_only_what_the_node_knows() -> None:
+    async with token_ring(6, 4) as ring:
+        replicas = [await service.describe("kv") for service in ring.services.values()]
+        assert {(replica.replication_factor, len(replica.held_ratios)) for replica in replicas} == {(3, 0)}
+        assert sum(replica.held_ratio for replica in replicas) == pytest.approx(3)
+        endpoint, view = next(iter(ring.views.items()))
+        view.local_ranges[0] = replace(view.local_ranges[0], replicas=(endpoint,))
+        assert (await ring.services[endpoint].describe("kv")).replication_factor == 0
 
 
 # --- listing and canceling repairs ---

@@ -57,6 +57,7 @@ RESULT_CLASSES = {
     "gossiper.Opinion",
     "gossiper.Leader",
     "gossiper.LeaderChanged",
+    "gossiper.LeaveReport",
     "gossiper.Owner",
     "gossiper.Tenure",
     "gossiper.Query",

@@ -26,7 +26,7 @@ from gossiper import AsyncGossiper, GossipConfig, LifecycleError
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 
 TIMEOUT_SECONDS = 90
-KEYS = [b"key%d" % number for number in range(8)]
+KEYS = [b"key%d" % number for number in range(16)]
 
 
 @dataclass
@@ -158,6 +158,15 @@ async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) ->
     ] == [partition for partition in range(64) if node.gossiper.endpoint not in owners[partition]]
     assert f"-st 0x{unheld[-1]['first_token']:016x} " in (await cluster.run(node, *span, "-v")).out
     assert (await cluster.run(node, *span, "-pr")).status == 0
+
+
+async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster) -> None:
+    (node,) = await cluster.start(1, 1)
+    other = await cluster.add(1)
+    await wait_until(lambda: len(node.roster.members) == 2)
+    row_count = node.store.row_count
+    dropped_count = await node.cleanup(timeout_seconds=TIMEOUT_SECONDS)
+    assert node.store.row_count == row_count - dropped_count == len(KEYS) - other.store.row_count
 
 
 async def test_decommission_hands_off_first_and_reports_success_although_the_node_stops(cluster: Cluster) -> None:
