@@ -6,6 +6,8 @@ import asyncio
 import os
 import subprocess
 import sys
+from collections import Counter
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -15,10 +17,11 @@ from antientropy.core.rows import Row
 from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
-from tests.simulation.options import GOSSIP_RATES, LEADER_RATES, STORE_RATES, Options
+from tests.simulation.options import GOSSIP_RATES, LEADER_RATES, SHARDED_RATES, SHARDED_SECONDS, STORE_RATES, Options
 from tests.simulation.process import Cpu, KilledError, Process, ProcessRunner
 from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
+from tests.simulation.sharded.faults import SHARDED_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 GOSSIP_SEEDS = (14, *range(100, 106))
@@ -27,6 +30,7 @@ STORE_SEEDS = range(1, 4)
 LEADER_SEEDS = (0, 18, 129, 925)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235
+SHARDED_SEEDS = range(1, 4)
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -58,21 +62,30 @@ def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
     assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
 
 
+def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
+    counts: Counter[str] = Counter()
+    for seed in SHARDED_SEEDS:
+        counts.update(assert_no_violation(Options(seed=seed, sharded=True, seconds=SHARDED_SECONDS)))
+    assert {"writes accepted", "deletes accepted", "rows dropped", "tombstones purged"} <= counts.keys()
+
+
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
+    assert SHARDED_FAULTS.keys() == SHARDED_RATES.keys()
 
 
-@pytest.mark.parametrize("kind", [[], ["--store"]], ids=["gossip", "store"])
+@pytest.mark.parametrize("kind", [[], ["--store"], ["--sharded"]], ids=["gossip", "store", "sharded"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
-    local_result = run_seed(Options(seed=5, seconds=10, store=bool(kind)))
+    options = Options(seed=5, seconds=10, store="--store" in kind, sharded="--sharded" in kind)
+    local_result = run_seed(options)
     command = [sys.executable, "-m", "tests.simulation", "--seed", "5", "--seconds", "10", *kind]
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     subprocess_output = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=100, check=True
     ).stdout
     assert f"trace {local_result.digest}" in subprocess_output
-    assert run_seed(Options(seed=9, seconds=10, store=bool(kind))).digest != local_result.digest
+    assert run_seed(replace(options, seed=9)).digest != local_result.digest
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:

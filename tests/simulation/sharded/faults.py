@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final, cast
 
 from antientropy import RepairOptions
 from antientropy.cluster.ring import PARTITION_RANGES
+from antientropy.core.roster import PartitionState
 from tests.simulation.faults import Fault, links, one_way_link, partition, pause, slow
 from tests.simulation.sharded.machine import ShardedMachine
 from tests.simulation.sharded.world import ShardedWorld
@@ -16,6 +18,7 @@ from tests.simulation.sharded.world import ShardedWorld
 MEMBERS_MAX: Final = 6
 #: The number of attempts at a removal, which is rejected until the member has been down for a while.
 _REMOVE_ATTEMPTS: Final = 8
+_REPAIR_INTERVAL_SECONDS: Final = 5.0
 
 
 async def crash(world: ShardedWorld, machine: ShardedMachine, rng: Random, seconds: float) -> None:
@@ -104,8 +107,13 @@ def _claim_loss(world: ShardedWorld, machine: ShardedMachine) -> bool:
     return True
 
 
-async def remove(world: ShardedWorld, machine: ShardedMachine, rng: Random, seconds: float) -> None:
-    """Remove a node that is dead or only cut off, and later let it try to come back with its store."""
+async def remove(
+    world: ShardedWorld, machine: ShardedMachine, rng: Random, seconds: float, bystanders: Sequence[ShardedMachine] = ()
+) -> None:
+    """Remove a node that is dead or only cut off, and later let it try to come back with its store.
+
+    The operator gives the order on any member except ``bystanders``.
+    """
     if not _claim_loss(world, machine):
         return
     host_id, endpoints = machine.host_id, [other.endpoint for other in world.hosts if other is not machine]
@@ -116,7 +124,7 @@ async def remove(world: ShardedWorld, machine: ShardedMachine, rng: Random, seco
     force = rng.random() < 0.5
     for _ in range(_REMOVE_ATTEMPTS):
         await world.hold_fault(2.0)
-        operators = [other for other in world.members if other is not machine and other.disk.is_trusted]
+        operators = [other for other in world.members if other not in (machine, *bystanders) and other.disk.is_trusted]
         world.oracle.removable.add(host_id)
         if operators and await world.operate(
             rng.choice(operators), f"remove {host_id[:4]}", lambda node: node.remove(host_id, force=force)
@@ -165,15 +173,58 @@ async def restore(world: ShardedWorld, machine: ShardedMachine, _rng: Random, se
     await world.hold_fault(seconds)
     if machine.backup is not None and _claim_loss(world, machine):
         await machine.crash()
-        if machine.is_idle and machine.backup is not None and not machine.disk.is_lost:
+        if machine.is_idle and not machine.disk.is_lost:
             machine.restore_backup()
         await world.revive(machine)
+
+
+# -- faults that aim at a handoff in progress --------------------------------------------------------------------------
+
+
+async def ambush(world: ShardedWorld, other: ShardedMachine, rng: Random, seconds: float) -> None:
+    """Wait for a partition to change its state, and immediately inject another fault."""
+    state = rng.choice([PartitionState.ENROLLING, PartitionState.FILLING, PartitionState.DRAINING])
+    disk = await world.wait_for_transition(state)
+    machine = next((machine for machine in world.hosts if machine.disk is disk), other)
+    fault = rng.choice([isolate, isolate, slow, crash_at_write, crash, decommission, remove, wipe, join])
+    victim = rng.choice([machine, machine, other])
+    world.log(f"ambush: {fault.__name__} {victim.endpoint}")
+    await fault(world, victim, rng, seconds)
+
+
+async def isolate(world: ShardedWorld, machine: ShardedMachine, rng: Random, seconds: float) -> None:
+    """Cut the node off, while the others repair and purge as much as they are allowed to."""
+    await _split(world, [machine], rng, seconds)
+
+
+async def join_minority(world: ShardedWorld, machine: ShardedMachine, rng: Random, seconds: float) -> None:
+    """Add a node that reaches only one member, which the others then remove."""
+    if len(world.members) >= MEMBERS_MAX:
+        return
+    newcomer = world.add_machine()
+
+    async def join_and_remove() -> None:
+        await world.revive(newcomer)
+        await world.hold_fault(rng.uniform(2.0, 6.0))
+        await remove(world, machine, rng, seconds, bystanders=[newcomer])
+
+    await asyncio.gather(_split(world, [machine, newcomer], rng, 20.0 + seconds), join_and_remove())
+
+
+async def _split(world: ShardedWorld, minority: list[ShardedMachine], rng: Random, seconds: float) -> None:
+    majority = [machine for machine in world.hosts if machine not in minority]
+    sides = [machine.endpoint for machine in minority], [machine.endpoint for machine in majority]
+    world.network.cut_off(*sides, "both")
+    for _ in range(math.ceil(seconds / _REPAIR_INTERVAL_SECONDS)):
+        await world.hold_fault(min(seconds, _REPAIR_INTERVAL_SECONDS))
+        await repair(world, rng.choice(majority), rng, seconds)
+    world.network.cut_off(*sides, "both", heal=True)
 
 
 SHARDED_FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: cast("Fault", fault)
     for fault in (
         *(partition, one_way_link, links, slow, pause, clock, crash, crash_at_write, restart_all),
-        *(join, decommission, change_factor, repair, remove, replace, wipe, restore),
+        *(join, decommission, change_factor, repair, remove, replace, wipe, restore, ambush, join_minority),
     )
 }

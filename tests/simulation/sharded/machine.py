@@ -13,10 +13,9 @@ from typing import Any, Final, cast
 import numpy as np
 
 from antientropy import MemoryRowStore, RepairConfig, Row, RowStore, SchedulerSettings, ShardedNode, TokenRange
-from antientropy.cluster.ring import HOST_ID_KEY, ROSTER_KEY
-from antientropy.core.tombstones import WATERMARK_KEYS, Buckets, Versions
+from antientropy.cluster.ring import ROSTER_KEY
+from antientropy.core.tombstones import Buckets, Versions
 from antientropy.errors import StoreClosedError
-from antientropy.stores.base import CLOSED_BUCKETS_KEY
 from antientropy.testing import transport as repair_transport
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, GossipConfig
@@ -173,8 +172,9 @@ class ShardedMachine(Machine):
             self.backup = _copy_store(self.disk.store)
 
     def restore_backup(self) -> None:
-        """Replace the store with its backup."""
-        assert self.backup is not None
+        """Replace the store with its backup, unless it has been wiped since."""
+        if self.backup is None:
+            return
         self.oracle.lose(self.disk)
         self.disk = self._add_disk()
         self.disk.store = _copy_store(self.backup)
@@ -185,9 +185,8 @@ class ShardedMachine(Machine):
 def _copy_store(store: MemoryRowStore) -> MemoryRowStore:
     copy = MemoryRowStore()
     copy.apply(store.scan())
-    for name in (HOST_ID_KEY, ROSTER_KEY, CLOSED_BUCKETS_KEY, *WATERMARK_KEYS):
-        if (value := store.read_metadata(name)) is not None:
-            copy.write_metadata(name, value)
+    for name, value in store._table.metadata.items():
+        copy.write_metadata(name, value)
     return copy
 
 

@@ -8,8 +8,9 @@ lost_row
 dropped_too_early
     A member releases a partition only when every owner has received its rows.
 incomplete_partition
-    A partition that becomes COMPLETE has every row that was acknowledged before it enrolled, unless the key has been
-    written again.
+    A partition that becomes COMPLETE has every row that was acknowledged before it enrolled, or a newer one.
+holder_omitted
+    A repair that counts as full includes every store that has held the partition since the repair started.
 resurrected_row
     Once a tombstone has been purged, no holder has or accepts an older row for its key.
 healthy_replica_stale
@@ -18,16 +19,18 @@ unequal_after_repair
     After a repair that reports "completed", each replica has received what any of them had when it started.
 member_forgotten
     A member is removed only by an operator, or after it has handed everything off.
+removed_member_accepted
+    A member that has saved a removal never lists the removed store again.
 
 The limitations in :mod:`antientropy.core.roster` and :mod:`antientropy.core.tombstones` make a partition *exposed*: all
 of its holders were lost, or all that a new holder had to enroll with. Only ``incomplete_partition``,
-``resurrected_row`` and ``healthy_replica_stale`` are waived for such a partition.
+``holder_omitted``, ``resurrected_row`` and ``healthy_replica_stale`` are waived for such a partition.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
@@ -57,6 +60,8 @@ class Disk:
     entry: pb.Roster.Member | None = None
     """The member's own entry in the saved roster, or None until a node has run with this store."""
     first_generation: int = 0
+    endpoints: set[str] = field(default_factory=set)
+    """The addresses at which nodes have run with this store."""
     states: bytes = bytes(PARTITIONS)
     is_lost: bool = False
     """Whether the store was wiped, overwritten or removed from the cluster. A removed one may still be in use."""
@@ -71,6 +76,10 @@ class Disk:
     """The highest acknowledged version of each key at the time when its partition enrolled."""
     draining: dict[bytes, int] = field(default_factory=dict)
     """The version of each key at the time when its partition started to drain."""
+    tenures: Counter[int] = field(default_factory=Counter)
+    """The number of times that the store has started to hold each partition."""
+    removed_disks: list[Disk] = field(default_factory=list)
+    """The stores whose removal this member has saved."""
     sponsors: dict[int, list[Disk]] = field(default_factory=dict)
     """The holders that the member knew when it enrolled, for each partition that has not been complete since."""
 
@@ -78,6 +87,10 @@ class Disk:
     def is_trusted(self) -> bool:
         """Whether the cluster is responsible for the rows in this store."""
         return not (self.is_lost or self.is_unknown)
+
+    def is_holding(self, partition: int) -> bool:
+        """Return True if the saved roster says that the store may have rows of ``partition``."""
+        return self.states[partition] in _HOLDING
 
     def get_version(self, key: bytes) -> int:
         """Return the version of the stored row or tombstone, or 0."""
@@ -93,6 +106,8 @@ class Oracle:
         self.disks: list[Disk] = []
         self.removable: set[str] = set()
         """The host IDs that an operator has tried to remove or replace."""
+        self.listeners: list[Callable[[Disk, int, PartitionState], None]] = []
+        """The callbacks for each saved transition of a partition that has keys."""
         self._keys: dict[int, list[bytes]] = {}
         for key, partition in self.partitions.items():
             self._keys.setdefault(partition, []).append(key)
@@ -113,7 +128,7 @@ class Oracle:
         return f"{key.decode()} (partition {self.partitions[key]}) version {version}"
 
     def _find_holders(self, partition: int) -> list[Disk]:
-        return [disk for disk in self.disks if disk.is_trusted and disk.states[partition] in _HOLDING]
+        return [disk for disk in self.disks if disk.is_trusted and disk.is_holding(partition)]
 
     def _is_expired(self, key: bytes, version: int) -> bool:
         """Return True if a tombstone that is at least as new as ``version`` may have been purged."""
@@ -171,7 +186,7 @@ class Oracle:
         """Check that the ``rows`` that were just dropped belong to released partitions."""
         for row in rows:
             self._counts["rows dropped"] += 1
-            if disk.states[self.partitions[row.key]] in _HOLDING:
+            if disk.is_holding(self.partitions[row.key]):
                 self._fail("lost_row", f"{disk.name} dropped {self._describe(row.key, row.version)}, which it holds")
 
     def record_stale(self, disk: Disk, partitions: Iterable[int]) -> None:
@@ -187,6 +202,7 @@ class Oracle:
         disk.roster = pb.Roster.FromString(data)
         disk.entry = entry = next(member for member in disk.roster.members if member.host_id == disk.host_id)
         disk.first_generation = disk.first_generation or entry.generation
+        disk.endpoints.add(entry.endpoint)
         if disk.roster.removed != previous_roster.removed:
             self._record_removals(disk)
         if previous_entry is None or entry.partitions != previous_entry.partitions:
@@ -203,6 +219,9 @@ class Oracle:
             for partition in self._keys:
                 if previous_states[partition] != disk.states[partition]:
                     self._record_transition(disk, roster, partition, previous_states[partition])
+        for removed in disk.removed_disks:
+            if removed is not disk and any(removed.states) and removed.entry in disk.roster.members:
+                self._fail("removed_member_accepted", f"{disk.name} has accepted {removed.name} again")
         for stranger in self.disks:
             if stranger.is_unknown and self._is_known(stranger):
                 stranger.is_unknown = False
@@ -214,7 +233,10 @@ class Oracle:
 
     def _record_removals(self, observer: Disk) -> None:
         for disk in self.disks:
-            if disk.is_lost or disk.entry is None or observer.roster.removed.get(disk.host_id, -1) < disk.entry.joined:
+            if disk.entry is None or observer.roster.removed.get(disk.host_id, -1) < disk.entry.joined:
+                continue
+            observer.removed_disks.append(disk)
+            if disk.is_lost:
                 continue
             if disk.host_id not in self.removable and (any(disk.states) or not disk.entry.is_leaving):
                 self._fail("member_forgotten", f"{observer.name} removed {disk.name}, which no operator asked for")
@@ -223,8 +245,12 @@ class Oracle:
     def _record_transition(self, disk: Disk, roster: Roster, partition: int, previous_state: int) -> None:
         state, keys = PartitionState(disk.states[partition]), self._keys[partition]
         self._log(f"{disk.name}: partition {partition} is {state.name}")
-        if state == PartitionState.FILLING and previous_state not in _HOLDING:
+        for listener in self.listeners:
+            listener(disk, partition, state)
+        if state in _HOLDING and previous_state not in _HOLDING:
             disk.promised |= {key: max(self._acknowledged[key], default=0) for key in keys}
+            disk.tenures[partition] += 1
+        if state == PartitionState.FILLING and previous_state not in _HOLDING:
             holders = [member for member in roster.members.values() if member.partitions[partition] in _HOLDING]
             disk.sponsors[partition] = [
                 self._find_disk(member.host_id, member.generation)
@@ -236,7 +262,7 @@ class Oracle:
             disk.draining |= {key: disk.get_version(key) for key in keys}
         elif state == PartitionState.COMPLETE:
             disk.sponsors.pop(partition, None)
-            if previous_state == PartitionState.FILLING and disk.is_trusted and partition not in self._exposed:
+            if disk.is_trusted and partition not in self._exposed:
                 self._check_complete(disk, keys)
         elif state == PartitionState.NONE and previous_state in _HOLDING:
             disk.sponsors.pop(partition, None)
@@ -249,9 +275,8 @@ class Oracle:
 
     def _check_complete(self, disk: Disk, keys: Iterable[bytes]) -> None:
         for key in keys:
-            version = disk.promised.get(key, 0)
-            is_required = version in self._acknowledged[key] and version == max(self._issued[key])
-            if is_required and not self._covers(key, disk.get_version(key), version):
+            version = max((old for old in self._acknowledged[key] if old <= disk.promised.get(key, 0)), default=0)
+            if not self._covers(key, disk.get_version(key), version):
                 self._fail("incomplete_partition", f"{disk.name} is complete without {self._describe(key, version)}")
 
     def _check_release(self, disk: Disk, owners: Sequence[str], keys: Iterable[bytes]) -> None:
@@ -285,7 +310,7 @@ class Oracle:
         self._log(f"{disk.name} is lost")
         disk.is_lost = True
         for key, partition in self.partitions.items():
-            if disk.states[partition] in _HOLDING:
+            if disk.is_holding(partition):
                 self._acknowledged[key] -= self._find_missing(key)
         self._update_exposure()
 
@@ -319,9 +344,26 @@ class Oracle:
 
     # -- repairs and the final state ---------------------------------------------------------------------------------
 
-    def check_repaired(self, key: bytes, version: int, replicas: Iterable[Disk], coordinator: str) -> None:
-        """Check that ``replicas`` have received ``version``, which one of them had when a completed repair started."""
-        for disk in replicas:
+    def list_tenures(self) -> set[tuple[int, Disk, int]]:
+        """Return each partition that has keys with each of its holders, and the number of that holder's tenure."""
+        return {(index, disk, disk.tenures[index]) for index in self._keys for disk in self._find_holders(index)}
+
+    def check_full_repair(
+        self, partitions: Container[int], replicas: Sequence[str], tenures: set[tuple[int, Disk, int]]
+    ) -> None:
+        """Check that the endpoints in ``replicas`` include the holders whose ``tenures`` have lasted a whole repair."""
+        omitted = [
+            f"{disk.name}, which holds partition {index}"
+            for index, disk, _ in tenures & self.list_tenures()
+            if index in partitions and index not in self._exposed and disk.endpoints.isdisjoint(replicas)
+        ]
+        if omitted:
+            self._fail("holder_omitted", f"a repair of {', '.join(replicas)} counts as full without {min(omitted)}")
+
+    def check_repaired(self, key: bytes, versions: Mapping[Disk, int], coordinator: str) -> None:
+        """Check that all replicas have the newest of the ``versions`` that they had when a completed repair started."""
+        version = max((version for disk, version in versions.items() if not disk.is_lost), default=0)
+        for disk in versions:
             if not (disk.is_lost or self._covers(key, disk.received.get(key, 0), version)):
                 detail = f"a repair on {coordinator} completed, but {disk.name} lacks {self._describe(key, version)}"
                 self._fail("unequal_after_repair", detail)

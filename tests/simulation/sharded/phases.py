@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
-from antientropy import RepairOptions
+from antientropy import RepairOptions, ShardedNode
 from antientropy.cluster.ring import PARTITION_RANGES
+from gossiper.core.application_states import GONE_STATUSES
 from tests.simulation.faults import inject_faults
 from tests.simulation.network import Links
 from tests.simulation.sharded.clients import run_clients
@@ -40,8 +42,9 @@ async def run_sharded_phases(world: ShardedWorld) -> None:
     _heal(world)
     loop = asyncio.get_running_loop()
     healed_at = loop.time()
-    while await _come_to_rest(world, healed_at) and not await _purge_tombstones(world):
-        pass
+    await _come_to_rest(world, healed_at)
+    while not await _purge_tombstones(world):
+        await _come_to_rest(world, healed_at)
     world.measure("seconds until rest", loop.time() - healed_at)
     _check_placement(world)
 
@@ -56,8 +59,8 @@ def _heal(world: ShardedWorld) -> None:
         machine.resume()
 
 
-async def _come_to_rest(world: ShardedWorld, healed_at: float) -> bool:
-    """Do what the documentation asks of an operator until all handoffs are idle, and return True.
+async def _come_to_rest(world: ShardedWorld, healed_at: float) -> None:
+    """Do what the documentation asks of an operator until all handoffs are idle.
 
     Raises:
         Violation: The handoffs do not finish.
@@ -69,7 +72,6 @@ async def _come_to_rest(world: ShardedWorld, healed_at: float) -> bool:
         await _tend_nodes(world, is_grace_over=clock() - healed_at >= _REMOVED_GRACE_SECONDS)
         await asyncio.sleep(_POLL_SECONDS)
         await _tend_roster(world)
-    return True
 
 
 async def _tend_nodes(world: ShardedWorld, *, is_grace_over: bool) -> None:
@@ -96,21 +98,21 @@ async def _tend_roster(world: ShardedWorld) -> None:
     if machine is None or machine.running is None:
         return
     roster, host_ids = machine.running.roster, {other.host_id for other in world.members}
-    views = [view for view in machine.running.gossiper.members() if view.status not in ("LEFT", "REMOVING", "REMOVED")]
-    for host_id in sorted(roster.members.keys() - host_ids):
-        await world.operate(machine, f"remove {host_id[:4]}", lambda node, gone=host_id: node.remove(gone, force=True))  # type: ignore[misc] # binds the loop variable
-    if not roster.created_at:
-        for view in views:
-            if view.host_id and view.host_id not in host_ids:
-                await world.operate(
-                    machine, "remove from gossip", lambda node, gone=view.host_id: _remove_from_gossip(node, gone)
-                )  # type: ignore[misc] # binds the loop variable
+    gone = roster.members.keys() - host_ids
+    if not roster.created_at:  # The creation also waits for nodes that only gossip knows.
+        views = machine.running.gossiper.members()
+        gone |= {view.host_id for view in views if view.host_id and view.status not in GONE_STATUSES} - host_ids
+    for host_id in sorted(gone):
+        await world.operate(machine, f"remove {host_id[:4]}", partial(_remove, host_id))
     if roster.find_lost_partitions() and roster.members.keys() == host_ids:
         await world.operate(machine, "recreate", lambda node: node.recreate_lost_partitions())
 
 
-async def _remove_from_gossip(node, host_id: str) -> None:
-    node.gossiper.remove(host_id)
+async def _remove(host_id: str, node: ShardedNode) -> None:
+    if host_id in node.roster.members:
+        await node.remove(host_id, force=True)
+    else:
+        node.gossiper.remove(host_id)
 
 
 def _find_unrest(world: ShardedWorld) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
 from functools import cache
 from pathlib import Path
@@ -16,7 +16,10 @@ from antientropy.cluster.exchange import DIGEST_KEY
 from antientropy.coordinator.coordinator import RepairCoordinator
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.core.roster import PartitionState
+from antientropy.core.tokens import BUCKET_LEVEL, node_span
 from antientropy.errors import AntiEntropyError
+from antientropy.membership import SelectedRange
 from gossiper import GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
@@ -46,6 +49,8 @@ class ShardedWorld(World):
         rng = self.create_rng("cluster")
         keys = generate_keys(rng.sample(range(PARTITIONS), _USED_PARTITIONS), rng.choice([1, 3, 6]))
         self.oracle = Oracle(keys, self.report, self.log, self.counts)
+        self.oracle.listeners.append(self._announce_transition)
+        self._transition_waiters: list[tuple[PartitionState, asyncio.Future[Disk]]] = []
         self.replication_factor = rng.choice([1, 2, 2, 3, 3])
         """The replication factor of the machines that are added from now on."""
         self.losses_left = rng.choice([1, 1, 1, 2, 3])
@@ -184,6 +189,25 @@ class ShardedWorld(World):
 
     # -- observation -------------------------------------------------------------------------------------------------
 
+    async def wait_for_transition(self, state: PartitionState) -> Disk:
+        """Return the next store in which a partition enters ``state``.
+
+        Raises:
+            FaultPhaseEndedError: The fault phase ends first.
+        """
+        future: asyncio.Future[Disk] = asyncio.get_running_loop().create_future()
+        self._transition_waiters.append((state, future))
+        while not (await asyncio.wait({future}, timeout=1.0))[0]:
+            await self.hold_fault(1e-6)
+        return future.result()
+
+    def _announce_transition(self, disk: Disk, _partition: int, state: PartitionState) -> None:
+        for waiter in self._transition_waiters:
+            if waiter[0] == state:
+                self._transition_waiters.remove(waiter)
+                waiter[1].set_result(disk)
+                return
+
     @contextmanager
     def patch_library(self) -> Iterator[None]:
         """Check the outcome of every repair, whoever starts it, place blocks, and build indexes without threads."""
@@ -191,11 +215,21 @@ class ShardedWorld(World):
 
         async def run_and_check(repair: RepairCoordinator) -> None:
             expectations = list(self._list_expectations(repair))
+            tenures, on_repaired = self.oracle.list_tenures(), repair.on_repaired
+
+            async def check_full(selections: Sequence[SelectedRange]) -> None:
+                for selection in selections:
+                    first, last = node_span(selection.token_range, BUCKET_LEVEL)
+                    self.oracle.check_full_repair(range(first, last + 1), selection.replicas, tenures)
+                if on_repaired is not None:
+                    await on_repaired(selections)
+
+            repair.on_repaired = check_full
             await run(repair)
             self.counts[f"repairs {repair.info.state.value}"] += 1
             if repair.info.state is RepairState.COMPLETED:
-                for key, version, replicas in expectations:
-                    self.oracle.check_repaired(key, version, replicas, repair.context.local_endpoint)
+                for key, versions in expectations:
+                    self.oracle.check_repaired(key, versions, repair.context.local_endpoint)
 
         @cache
         def assign_blocks(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
@@ -208,13 +242,12 @@ class ShardedWorld(World):
             stack.enter_context(patch("antientropy.service.Replica", SynchronousReplica))
             yield
 
-    def _list_expectations(self, repair: RepairCoordinator) -> Iterator[tuple[bytes, int, list[Disk]]]:
-        """Yield each key that ``repair`` covers, its newest version on any of its replicas, and those replicas."""
+    def _list_expectations(self, repair: RepairCoordinator) -> Iterator[tuple[bytes, dict[Disk, int]]]:
+        """Yield each key that ``repair`` covers, with its version on each of its replicas."""
         disks = {machine.endpoint: machine.disk for machine in self.hosts if machine.running is not None}
         for key, partition in self.oracle.partitions.items():
             token = token_of(key)
             for selection in repair.context.ranges:
                 if selection.token_range.first <= token <= selection.token_range.last:
                     replicas = [disks[endpoint] for endpoint in selection.replicas if endpoint in disks]
-                    versions = [disk.get_version(key) for disk in replicas if disk.states[partition] > 1]
-                    yield key, max(versions, default=0), replicas
+                    yield key, {disk: disk.get_version(key) * disk.is_holding(partition) for disk in replicas}
