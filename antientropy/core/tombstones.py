@@ -81,8 +81,8 @@ Failure scenarios
 * A replica gives up a range, keeps its rows, and later replicates the range again. A bucket never counts as repaired
   while it has rows that the node does not replicate, so the replica is stale if anything has been purged since.
 * An existing store has rows but no watermarks. It counts as never repaired, so it is stale once any replica has purged.
-* A store is created empty. It records its creation time as its write fence and repaired watermark, so that old rows
-  cannot arrive late.
+* A store is created empty. It records its creation time as its write fence, so that old rows cannot arrive late. It
+  counts as never repaired, so it becomes stale itself if a stale replica fills it.
 * A node crashes during a purge. The purge watermark was recorded before any tombstone was removed.
 * Any node crashes before step 5 or 6. That step is not recorded, and the next session starts over.
 * Two coordinators repair the same range. Watermarks only increase, and each confirmed session is valid on its own,
@@ -106,7 +106,6 @@ The protocol does not protect against:
 * all replicas of a range losing their watermarks at the same time;
 * the loss of a row or tombstone below the purge watermark that only one replica has, because it was away or was
   restored with an old write fence. Such a tombstone is expired like any other;
-* a repair between a stale replica and a new, empty store while every replica that knows of the purge is absent;
 * an application that uses one store with two different replica sets;
 * a clock that is ahead of the others by more than the propagation delay. The writes of the other nodes are then
   rejected and counted, so they are not lost silently.
@@ -272,8 +271,8 @@ class Watermarks:
 
     @classmethod
     def for_new_store(cls, version: int) -> Watermarks:
-        """Return the watermarks of a new, empty store, with the write fence and repaired watermark set to `version`."""
-        return cls(fence=uniform_versions(version), repaired=uniform_versions(version))
+        """Return the watermarks of a new, empty store, with the write fence set to `version`."""
+        return cls(fence=uniform_versions(version))
 
     @classmethod
     def decode(cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None) -> Watermarks:
@@ -305,7 +304,7 @@ class Watermarks:
     def with_inherited(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> Watermarks:
         """Return a copy in which the empty `buckets` have the highest watermarks of the replicas in `sponsors`.
 
-        The local repaired watermark is replaced, because it comes from this node's clock and describes no rows.
+        The local repaired watermark is replaced, because it describes the rows of an earlier tenure.
         """
         purge_watermarks = merge_versions(self.purge_watermarks, *(other.purge_watermarks for other in sponsors))
         repaired = merge_versions(purge_watermarks, *(other.repaired for other in sponsors))

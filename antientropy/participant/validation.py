@@ -196,7 +196,11 @@ class Validator:
         session.purge_watermarks = purge_watermarks
         replica = registry.replicas[keyspace]
         response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
-        if response.hash_scheme or response.equal or request.open == pb.CompareRequest.OPEN_NONE:
+        if not _should_keep_open(request, response):
+            return response
+        if response.equal:
+            # The session stays open to receive rows, which a new store must be able to tell from those that it had.
+            await self._check_not_stale(session, request, purge_watermarks)
             return response
         snapshot = await self._open_snapshot(session, replica, purge_watermarks)
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
@@ -210,21 +214,27 @@ class Validator:
         ):
             # The replica has changed since the roots were compared, so start over.
             return await self._compare_in_session(session, request)
-        if not request.forced:
-            try:
-                local_endpoint = registry.membership.local_endpoint
-                await registry.run_in_thread(
-                    check_not_stale,
-                    registry.watermarks[keyspace],
-                    token_range,
-                    purge_watermarks,
-                    local_endpoint,
-                    registry.config,
-                )
-            except StaleReplicaError as error:
-                raise _RequestRejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
+        await self._check_not_stale(session, request, purge_watermarks)
         response.row_count_delta = snapshot.root.count - request.row_count
         return response
+
+    async def _check_not_stale(
+        self, session: ParticipantSession, request: pb.CompareRequest, purge_watermarks: NDArray[np.uint64]
+    ) -> None:
+        if request.forced:
+            return
+        registry = self._registry
+        try:
+            await registry.run_in_thread(
+                check_not_stale,
+                registry.watermarks[session.keyspace],
+                session.token_range,
+                purge_watermarks,
+                registry.membership.local_endpoint,
+                registry.config,
+            )
+        except StaleReplicaError as error:
+            raise _RequestRejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
 
     def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
         """Validate all fields of a request before any state changes, and return the coordinator's root."""

@@ -23,7 +23,7 @@ from antientropy.core.tokens import (
     subtract,
 )
 from antientropy.errors import StaleReplicaError, StoreCorruptError
-from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, RANGES_PER_REPAIR_MAX
+from antientropy.limits import RANGES_PER_REPAIR_MAX
 from antientropy.stores.base import RowStore
 from peerkit.logs import get_logger
 
@@ -62,22 +62,15 @@ class WatermarkStore:
                 f"a stored watermark is corrupt: {error}; move the store's files aside and run a repair to refill it"
             ) from error
 
-    def initialize(self, version: int, version_max: int) -> None:
-        """Set the initial watermarks of a new, empty store. A store that already has rows is left unchanged.
+    def initialize(self, version: int) -> None:
+        """Set the write fence of a new, empty store. A store that has rows or a fence is left unchanged.
 
         Args:
-            version: The initial write fence and repaired watermark. Writes still in flight must not be older than this.
-            version_max: The highest version that a correct clock could have produced by now. Existing watermarks are
-                replaced only if every repaired watermark exceeds this version.
+            version: The initial write fence. Writes that are still in flight must not be older than this.
         """
         with self._lock:
-            if not version or self._store.row_count:
-                return
-            before, after = self.read(), tombstones.Watermarks.for_new_store(version)
-            if before.fence.any() and not (before.repaired > version_max).all():
-                return
-            self._write(tombstones.WRITE_FENCE_KEY, before.fence, after.fence)
-            self._write(tombstones.REPAIRED_WATERMARK_KEY, before.repaired, after.repaired)
+            if not self._store.row_count and not (fence := self.read().fence).any():
+                self._write(tombstones.WRITE_FENCE_KEY, fence, tombstones.Watermarks.for_new_store(version).fence)
 
     def lower_future_fences(self, version_max: int) -> bool:
         """Lower the write fences that were set by a clock that ran ahead.
@@ -305,9 +298,7 @@ def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig,
         config: The configuration of the repair service that uses the store.
         now: The current time in seconds since the epoch.
     """
-    if config.version_at is None:
-        return
-    watermark_store.initialize(compute_repair_version(config, now), config.version_at(now + CLOCK_AHEAD_SECONDS_MAX))
+    watermark_store.initialize(compute_repair_version(config, now))
 
 
 def compute_repair_version(config: RepairConfig, started_at: float) -> int:

@@ -236,6 +236,7 @@ async def test_late_writes_do_not_resurrect_purged_rows(scenario: Scenario) -> N
 async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenario, coordinator: int) -> None:
     cluster = scenario.cluster
     scenario.write(KEYS[0])
+    await scenario.repair(0)
     scenario.back_up(2)
     scenario.write(KEYS[0], delete=True)
     await scenario.repair_and_purge()
@@ -324,15 +325,26 @@ async def test_regaining_a_range_does_not_resurrect_its_old_rows(between_buckets
         assert row is None or row.deleted, "the deleted row was resurrected"
 
 
+async def test_new_store_does_not_pass_on_the_rows_of_a_stale_replica(scenario: Scenario) -> None:
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    await scenario.repair_and_purge()
+    await scenario.restore()
+    await scenario.replace(1, MemoryRowStore(), {})
+    assert await scenario.repair(1, RepairOptions(peers=("n2:1",))) is RepairState.COMPLETED
+    assert KEYS[0] in scenario.cluster[1].rows(), "neither of the two can know that the row was deleted"
+    assert await scenario.repair(0, RepairOptions(peers=("n1:1",))) is RepairState.FAILED
+    assert KEYS[0] not in scenario.cluster[0].rows()
+
+
 async def test_only_empty_store_gets_initial_watermarks() -> None:
     populated_store = MemoryRowStore()
     populated_store.apply([Row(KEYS[0], 5, b"")])
     async with memory_cluster(MemoryRowStore(), populated_store, config=CONFIG) as cluster:
         empty, existing = (node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes)
-        assert (
-            version_at(cluster.clock() - 2 * DELAY_SECONDS) < int(empty.repaired.min()) <= version_at(cluster.clock())
-        )
-        assert (empty.fence == empty.repaired).all()
+        assert version_at(cluster.clock() - 2 * DELAY_SECONDS) < int(empty.fence.min()) <= version_at(cluster.clock())
+        assert not empty.repaired.any()
         assert not existing.fence.any()
         assert not existing.repaired.any()
         assert cluster[0].store.apply([Row(KEYS[1], 5, b"older than the store")]) == 0

@@ -15,6 +15,10 @@ from antientropy.core.tombstones import Confirmation, PurgeMode, RepairLedger, V
 FULL = TokenRange.full()
 
 
+def repaired_as_of(version: int) -> Watermarks:
+    return Watermarks(tombstones.uniform_versions(version), tombstones.uniform_versions(version))
+
+
 def make_versions(**versions: int) -> Versions:
     """Return per-bucket versions from keywords: ``b3=7`` sets bucket 3 to version 7, and the rest are zero."""
     result = tombstones.zero_versions()
@@ -58,7 +62,7 @@ def test_watermarks_only_increase_and_repaired_never_exceeds_the_fence() -> None
 
 
 def test_purge_watermark_is_limited_by_the_purge_mode() -> None:
-    watermarks = Watermarks.for_new_store(10)
+    watermarks = repaired_as_of(10)
     assert (watermarks.with_purge(tombstones.uniform_versions(12), PurgeMode.REPAIR).purge_watermarks == 10).all()
     by_time = watermarks.with_purge(tombstones.uniform_versions(12), PurgeMode.TIME)
     assert (by_time.purge_watermarks == 12).all()
@@ -67,13 +71,13 @@ def test_purge_watermark_is_limited_by_the_purge_mode() -> None:
 
 
 def test_write_fence_in_the_future_is_lowered() -> None:
-    assert (Watermarks.for_new_store(10).without_future_fence(10).repaired == 10).all()
+    assert (repaired_as_of(10).without_future_fence(10).repaired == 10).all()
     fenced = Watermarks(
         tombstones.uniform_versions(90), make_versions(b3=7, b4=8), make_versions(b3=5)
     ).without_future_fence(10)
     assert (fenced.fence == make_versions(b3=7, b4=8)).all()
     assert (fenced.repaired == make_versions(b3=7, b4=8)).all()
-    assert (Watermarks.for_new_store(90).without_future_fence(10).repaired == 90).all(), (
+    assert (repaired_as_of(90).without_future_fence(10).repaired == 90).all(), (
         "a slow clock must not make the replica stale"
     )
 

@@ -65,40 +65,31 @@ def test_corrupt_watermark_is_an_error(store: MemoryRowStore, watermarks: Waterm
         watermarks.read()
 
 
-def test_new_store_is_fenced_and_repaired_as_of_its_creation(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
-    watermarks.initialize(100, 200)
-    assert read_bucket(store) == (100, 100, 0)
+def test_new_store_is_fenced_but_not_repaired(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.initialize(100)
+    assert read_bucket(store) == (100, 0, 0)
     assert store.apply([ROW]) == 0
 
 
 def test_store_with_rows_is_not_new(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     store.apply([ROW])
-    watermarks.initialize(100, 200)
+    watermarks.initialize(100)
     assert read_bucket(store) == (0, 0, 0)
 
 
 def test_store_with_a_fence_is_not_new(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     watermarks.join(1, [bucket_range(0, 0)], 50)
-    watermarks.initialize(100, 200)
+    watermarks.initialize(100)
     assert read_bucket(store) == (50, 0, 0)
-
-
-@pytest.mark.parametrize(("version", "version_max", "expected"), [(100, 499, 100), (100, 500, 500), (0, 499, 500)])
-def test_creation_version_is_rewritten_only_if_it_is_in_the_future(
-    store: MemoryRowStore, watermarks: WatermarkStore, version: int, version_max: int, expected: int
-) -> None:
-    watermarks.initialize(500, 600)
-    watermarks.initialize(version, version_max)
-    assert read_bucket(store) == (expected, expected, 0)
 
 
 def test_creation_version_follows_the_configuration(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     initialize_watermarks(watermarks, RepairConfig(), 1000)
     assert (read_bucket(store), compute_repair_version(RepairConfig(), 1000)) == ((0, 0, 0), 0)
     config = RepairConfig(version_at=int, propagation_delay_seconds=100, vouch_step_seconds=7)
-    for now, expected in [(1000, 896), (836, 896), (835, 735)]:
+    for now, expected in [(1000, 896), (2000, 896)]:
         initialize_watermarks(watermarks, config, now)
-        assert read_bucket(store) == (expected, expected, 0)
+        assert read_bucket(store) == (expected, 0, 0)
 
 
 def test_fence_covers_the_joined_ranges(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
@@ -170,7 +161,8 @@ def test_unknown_range_or_pre_restart_repair_is_not_confirmed(
 
 
 def test_fence_in_the_future_is_withdrawn_with_its_sessions(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
-    watermarks.initialize(100, 200)
+    watermarks.join(3, [FULL], 100)
+    confirm(watermarks, 3)
     watermarks.join(1, [FULL], 900)
     assert watermarks.lower_future_fences(900) is False
     assert watermarks.lower_future_fences(899) is True
@@ -183,11 +175,11 @@ def test_fence_in_the_future_is_withdrawn_with_its_sessions(store: MemoryRowStor
 def test_purge_watermarks_are_adopted_only_in_the_sessions_buckets_and_without_purging(
     store: MemoryRowStore, watermarks: WatermarkStore
 ) -> None:
-    watermarks.initialize(100, 200)
+    watermarks.initialize(100)
     store.apply([Row(ROW.key, 1, b"", True)], from_repair=True)
     watermarks.join(1, [bucket_range(ROW_BUCKET, ROW_BUCKET)], 150)
     confirm(watermarks, 1, bucket_range(ROW_BUCKET, ROW_BUCKET), purged_below=50)
-    assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((150, 150, 50), (100, 100, 0))
+    assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((150, 150, 50), (100, 0, 0))
     assert store.tombstone_count == 1
 
 
