@@ -14,7 +14,11 @@ from typing import Any
 import pytest
 from simulated_nodes import SimulatedNodes, run_scenario
 
-from antientropy.core import tombstones
+from antientropy.cluster import ring
+from antientropy.cluster.exchange import RosterExchange
+from antientropy.cluster.handoff import Handoff
+from antientropy.coordinator.coordinator import RepairCoordinator
+from antientropy.core import roster, tombstones
 from antientropy.core.rows import Row
 from antientropy.maintenance import Maintenance
 from antientropy.stores.template import BaseRowStore
@@ -35,7 +39,7 @@ from gossiper_tools.kvstore.bootstrap import Bootstrap
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.kvstore.versions import version_at
-from tests.simulation.options import Options
+from tests.simulation.options import SHARDED_SECONDS, Options
 from tests.simulation.run import run_seed
 
 #: Fallback seeds, tried after a bug's known seed, because an unrelated change can alter the course of that run.
@@ -335,7 +339,7 @@ EARLY_PURGE_PATCH = SourcePatch(
     Maintenance,
     "_purge_batch",
     (
-        "self._peer_service.watermarks[keyspace].read().with_purge(purge_limits, self._config.purge).purge_watermarks",
+        "watermark_store.read().with_purge(purge_limits, self._config.purge).purge_watermarks",
         "tombstones.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
     ),
 )
@@ -393,7 +397,7 @@ STORE_BUGS = (
         1,
         "stored_row_regressed",
         EARLY_PURGE_PATCH,
-        SourcePatch(tombstones, "find_stale_buckets", ("& ~empty", "& False")),
+        SourcePatch(tombstones, "find_stale_buckets", ("has_old_rows & (", "has_old_rows & False & (")),
     ),
 )
 
@@ -404,6 +408,96 @@ OVERLOAD_BUGS = (
         235,
         "healthy_member_convicted",
         SourcePatch(LocalHealth, "record_delay", ("if late_seconds < self._late_threshold_seconds:", "if True:")),
+    ),
+)
+#: No seed is known that detects the removal of two further rules: that a repair counts only if the partition's state
+#: has not changed since it started (``Ring.change_counts``), and that all participants must see the same replicas.
+SHARDED_BUGS = (
+    PlantedBug(
+        "a new owner enrolls before it accepts rows",
+        122,
+        "handoff_stuck",
+        SourcePatch(
+            roster,
+            "follow_placement",
+            ("transitions[partition] = PartitionState.ENROLLING", "transitions[partition] = PartitionState.FILLING"),
+        ),
+    ),
+    PlantedBug(
+        "a new owner enrolls with two holders",
+        3,
+        "holder_omitted",
+        SourcePatch(roster, "find_sponsors", ("min(SPONSORS,", "min(1,")),
+    ),
+    PlantedBug(
+        "a new owner inherits the watermarks",
+        236,
+        "handoff_stuck",
+        SourcePatch(tombstones.Watermarks, "with_inherited", ("return Watermarks(", "return self or Watermarks(")),
+    ),
+    PlantedBug(
+        "a partition is released only after a full repair",
+        1,
+        "dropped_too_early",
+        SourcePatch(
+            Handoff,
+            "_repair",
+            (
+                "    options = ",
+                """    draining = {part: counts[part] for part in counts if self._ring.member.partitions[part] == 4}
+    await self._release(draining, dict.fromkeys(draining, set(self._ring.roster.host_ids)))
+    options = """,
+            ),
+        ),
+    ),
+    PlantedBug(
+        "a partition is released only when its owners are complete",
+        0,
+        "dropped_too_early",
+        SourcePatch(roster.Roster, "are_owners_complete", ("states == {PartitionState.COMPLETE}", "True")),
+        SourcePatch(roster, "can_release", ("return ", "return True or ")),
+    ),
+    PlantedBug(
+        "a draining partition accepts no writes",
+        2,
+        "lost_row",
+        SourcePatch(ring, "_find_writable", ("_IS_WRITABLE[", "(np.arange(5) >= PartitionState.FILLING)[")),
+    ),
+    PlantedBug(
+        "a partition becomes complete only through a full repair",
+        117,
+        "incomplete_partition",
+        SourcePatch(RepairCoordinator, "_mark_repaired", ("if result.includes_all", "if True or result.includes_all")),
+    ),
+    PlantedBug(
+        "a member that gossip has forgotten keeps its partitions",
+        32,
+        "member_forgotten",
+        SourcePatch(
+            RosterExchange,
+            "run_round",
+            (
+                "    peers = [",
+                """    host_ids = {view.host_id for view in views}
+    forgotten = (vars(self).get("host_ids", set()) - host_ids) & ring.roster.members.keys()
+    self.host_ids = host_ids
+    await ring.merge(Roster(removed={host_id: ring.roster.members[host_id].generation for host_id in forgotten}))
+    peers = [""",
+            ),
+        ),
+    ),
+    PlantedBug(
+        "the store of a removed member is not accepted again",
+        3,
+        "removed_member_accepted",
+        SourcePatch(roster.Roster, "is_removed", ("member.joined", "member.generation")),
+        SourcePatch(roster.Roster, "merge", ("member.joined", "member.generation")),
+    ),
+    PlantedBug(
+        "a released partition is dropped",
+        0,
+        "tombstones_remain",
+        SourcePatch(BaseRowStore, "drop_range", ("removed_count = 0", "return 0")),
     ),
 )
 LEADERSHIP_BUGS = (
@@ -458,12 +552,17 @@ def test_planted_overload_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPat
     assert_detected(bug, apply_patch, overload=True)
 
 
+@pytest.mark.parametrize("bug", SHARDED_BUGS, ids=lambda bug: bug.safeguard)
+def test_planted_handoff_bug_is_detected(bug: PlantedBug, apply_patch: ApplyPatch) -> None:
+    assert_detected(bug, apply_patch, sharded=True)
+
+
 def assert_detected(bug: PlantedBug, apply_patch: ApplyPatch, **mode: Any) -> None:
     """Plant ``bug``, and fail unless a seed violates the expected invariant."""
     for patch in bug.patches:
         apply_patch(patch)
     outcomes: list[str] = []
-    seconds = bug.seconds or (30 if "store" in mode else 45)
+    seconds = bug.seconds or (30 if "store" in mode else SHARDED_SECONDS if "sharded" in mode else 45)
     for seed in (bug.seed, *FALLBACK_SEEDS):
         violation = run_seed(Options(seed=seed, seconds=seconds, **mode)).violation
         if violation is not None and violation.invariant == bug.invariant:

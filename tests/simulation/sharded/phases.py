@@ -19,6 +19,9 @@ from tests.simulation.violation import Violation
 
 #: The time for which clients write before the first fault, in most seeds.
 _WARM_UP_SECONDS: Final = 8.0
+#: The fraction of seeds in which a node finally stays down for so long that gossip may forget it.
+_OUTAGE_FRACTION: Final = 0.06
+_OUTAGE_SECONDS: Final = 90.0
 #: The time in which a healed cluster must come to rest. A handoff that failed is retried after a minute at the latest.
 _REST_TIMEOUT_SECONDS: Final = 240.0
 _POLL_SECONDS: Final = 3.0
@@ -40,6 +43,13 @@ async def run_sharded_phases(world: ShardedWorld) -> None:
         _heal(world)
         await faults
     _heal(world)
+    rng = world.create_rng("outage")
+    if rng.random() < _OUTAGE_FRACTION:
+        machine = rng.choice(world.hosts)
+        world.log(f"long outage of {machine.endpoint}")
+        world.counts["long outage"] += 1
+        await machine.crash()
+        await asyncio.sleep(_OUTAGE_SECONDS)
     loop = asyncio.get_running_loop()
     healed_at = loop.time()
     await _come_to_rest(world, healed_at)
