@@ -150,7 +150,7 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     async def RecreatePartitions(  # noqa: N802
         self, request: pb.RecreatePartitionsRequest, context: Context
     ) -> pb.RecreatePartitionsResponse:
-        """Make lost partitions available again without rows."""
+        """Make lost partitions available again, with the rows that are left."""
         async with self._handle(context):
             count = await self._node.recreate_lost_partitions(set(request.partitions))
             lost_count = len(self._node.roster.find_lost_partitions())

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS
-from antientropy.core.roster import Member, PartitionState, Roster
+from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster
 from antientropy.errors import PeerMessageError
 from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
 from antientropy.rpc.codec import ENDPOINT_BYTES_MAX
@@ -25,12 +27,34 @@ _COPIED_FIELDS: Final = (
 )
 
 
+def encode_partitions(partitions: Iterable[int]) -> bytes:
+    """Encode distinct partitions as a little-endian bit mask without trailing zeros."""
+    return sum(1 << partition for partition in partitions).to_bytes(PARTITIONS // 8, "little").rstrip(b"\0")
+
+
+@lru_cache(maxsize=RING_MEMBERS_MAX)  # Most entries are the same in every roster that a member receives.
+def decode_partitions(data: bytes) -> frozenset[int]:
+    """Return the partitions in a bit mask.
+
+    Raises:
+        PeerMessageError: The mask is too long.
+    """
+    if len(data) > PARTITIONS // 8:
+        raise PeerMessageError(f"invalid set of partitions: expected at most {PARTITIONS // 8} bytes, got {len(data)}")
+    mask = int.from_bytes(data, "little")
+    return frozenset(partition for partition in range(PARTITIONS) if mask >> partition & 1)
+
+
 def encode_roster(roster: Roster) -> pb.Roster:
     """Encode a roster, with its members in a canonical order."""
     message = pb.Roster(created_at=roster.created_at, removed=roster.removed)
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
-        message.members.add(partitions=packed_states, **{name: getattr(member, name) for name in _COPIED_FIELDS})
+        message.members.add(
+            partitions=packed_states,
+            sources=encode_partitions(member.sources),
+            **{name: getattr(member, name) for name in _COPIED_FIELDS},
+        )
     return message
 
 
@@ -78,7 +102,10 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
         )
     if max(entry.joined, entry.generation, entry.sequence) > _COUNTER_MAX:
         raise PeerMessageError(f"invalid roster: the version of {entry.host_id} is out of range")
-    return Member(partitions=states, **{name: getattr(entry, name) for name in _COPIED_FIELDS})
+    sources = decode_partitions(entry.sources)
+    if any(states[partition] not in HOLDING_STATES for partition in sources):
+        raise PeerMessageError(f"invalid roster: {entry.host_id} is a source of a partition that it does not hold")
+    return Member(partitions=states, sources=sources, **{name: getattr(entry, name) for name in _COPIED_FIELDS})
 
 
 def _check_length(name: str, text: str, bytes_min: int, bytes_max: int) -> None:

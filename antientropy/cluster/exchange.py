@@ -90,7 +90,9 @@ class RosterExchange:
             raise CallError(grpc.StatusCode.UNAVAILABLE, "this node is starting")
         if (request.keyspace, request.host_id) != (self._keyspace, ring.host_id):
             raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
-        await self._merge_from(request.caller, codec.decode_roster(request.roster))
+        recreated = codec.decode_partitions(request.recreated)
+        if await self._merge_from(request.caller, codec.decode_roster(request.roster)) and recreated:
+            await ring.accept_loss(recreated)
         response = pb.ExchangeRosterResponse(roster=codec.encode_roster(ring.roster))
         if request.with_watermarks:
             # Dropping a partition leaves its watermarks, so they are valid even if the state changes meanwhile.
@@ -113,8 +115,15 @@ class RosterExchange:
         await self._ring.merge(roster)
         return True
 
-    async def exchange_with(self, host_ids: Iterable[str], *, with_watermarks: bool = False) -> dict[str, Reply]:
+    async def exchange_with(
+        self, host_ids: Iterable[str], *, with_watermarks: bool = False, recreated: Iterable[int] = ()
+    ) -> dict[str, Reply]:
         """Exchange rosters with those of the given members that are alive.
+
+        Args:
+            host_ids: The members to call.
+            with_watermarks: Whether to request their watermarks.
+            recreated: The lost partitions whose loss an operator has accepted.
 
         Returns:
             The reply of each member that has saved this member's current entry.
@@ -128,10 +137,13 @@ class RosterExchange:
             for host_id in sorted(set(host_ids) - {ring.host_id})
             if ring.is_member_alive(host_id)
         }
-        return await self._exchange_all(peers, with_watermarks=with_watermarks)
+        template = pb.ExchangeRosterRequest(
+            with_watermarks=with_watermarks, recreated=codec.encode_partitions(recreated)
+        )
+        return await self._exchange_all(peers, template)
 
-    async def _exchange_all(self, peers: Mapping[str, str], *, with_watermarks: bool = False) -> dict[str, Reply]:
-        calls = (self._exchange(host_id, endpoint, with_watermarks) for host_id, endpoint in peers.items())
+    async def _exchange_all(self, peers: Mapping[str, str], template: pb.ExchangeRosterRequest) -> dict[str, Reply]:
+        calls = (self._exchange(host_id, endpoint, template) for host_id, endpoint in peers.items())
         replies = {}
         for host_id, result in zip(peers, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(result, CallError | PeerMessageError):
@@ -145,20 +157,20 @@ class RosterExchange:
                 replies[host_id] = result
         return replies
 
-    async def _exchange(self, host_id: str, endpoint: str, with_watermarks: bool) -> Reply | None:
+    async def _exchange(self, host_id: str, endpoint: str, template: pb.ExchangeRosterRequest) -> Reply | None:
         ring, sent_entry = self._ring, self._ring.member
         request = pb.ExchangeRosterRequest(
             keyspace=self._keyspace,
             host_id=host_id,
             caller=ring.host_id,
             roster=codec.encode_roster(ring.roster),
-            with_watermarks=with_watermarks,
         )
+        request.MergeFrom(template)
         response = await self._service.transport.connect(endpoint).unary("ExchangeRoster", request, _TIMEOUT_SECONDS)
         if not isinstance(response, pb.ExchangeRosterResponse):
             raise TypeError(f"expected an ExchangeRosterResponse from the transport, got {type(response).__name__}")
         roster = codec.decode_roster(response.roster)
-        if len(response.watermarks) != len(WATERMARK_KEYS) * with_watermarks:
+        if len(response.watermarks) != len(WATERMARK_KEYS) * request.with_watermarks:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
         columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
         if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
@@ -178,17 +190,22 @@ class RosterExchange:
             StoreError: The roster could not be saved.
         """
         ring, gossiper = self._ring, self._gossiper
-        views = [view for view in gossiper.members() if view.endpoint != gossiper.endpoint]
+        views = gossiper.members()
         await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
-        if removals := _find_removals(views, ring.roster):
+        if removals := _find_removals(views, ring.roster, ring.host_id):
             await ring.merge(Roster(removed=removals))
         peers = [
             (view.host_id, view.endpoint)
             for view in sorted(views, key=lambda view: view.endpoint)
-            if view.alive and view.host_id and view.get(DIGEST_KEY) not in (None, ring.digest)
+            if view.alive
+            and view.host_id
+            and view.host_id != ring.host_id
+            and view.get(DIGEST_KEY) not in (None, ring.digest)
         ]
         await self._publish()
-        await self._exchange_all(dict(self._random.sample(peers, min(len(peers), _PEERS_PER_ROUND))))
+        await self._exchange_all(
+            dict(self._random.sample(peers, min(len(peers), _PEERS_PER_ROUND))), pb.ExchangeRosterRequest()
+        )
         if not ring.roster.created_at:
             await ring.update(self._create_cluster)
         await self._publish()
@@ -235,12 +252,18 @@ class RosterExchange:
         return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
 
 
-def _find_removals(views: Iterable[EndpointView], roster: Roster) -> dict[str, int]:
-    """Return the generation of each member of ``roster`` that has left, been removed or been replaced."""
+def _find_removals(views: Iterable[EndpointView], roster: Roster, local_id: str) -> dict[str, int]:
+    """Return the generation of each other member of ``roster`` that has left, been removed or been replaced.
+
+    Gossip knows nothing about rows. A member that has the only complete copy of a partition therefore stays in the
+    roster, until it has returned and handed the partition off, or until an operator forces its removal.
+    """
     removals: dict[str, int] = {}
     for view in views:
         gone = [(view.host_id or "", view.generation)] if view.status in _GONE_STATUSES else []
         for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
-            if host_id in roster.members and roster.members[host_id].joined <= generation:
-                removals[host_id] = max(generation, removals.get(host_id, 0))
+            member = roster.members.get(host_id)
+            if member and host_id != local_id and member.joined <= generation and not roster.find_sole_sources(host_id):
+                removals[host_id] = generation
+                roster = roster.merge(Roster(removed=removals))
     return removals

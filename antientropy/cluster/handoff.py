@@ -26,6 +26,7 @@ from antientropy.core.roster import (
     WRITABLE_STATES,
     PartitionState,
     Roster,
+    can_complete,
     can_release,
     find_pending_partitions,
     find_sponsors,
@@ -114,7 +115,8 @@ class Handoff:
         self._store = store
         self._executor = executor
         self._interval_seconds = interval_seconds
-        self._unasked_peers: set[str] | None = None
+        self._asked_peers: set[str] = set()
+        """The peers whose purge watermarks have been checked since they were last down."""
         self._owners: Sequence[Sequence[str]] = ()
         self._placed_at, self._drainable_since = 0.0, math.inf
         self._empty_lock = asyncio.Lock()
@@ -155,8 +157,8 @@ class Handoff:
             return ""
         if lost := partitions.intersection(roster.find_lost_partitions()):
             return (
-                f"{len(lost)} partitions have lost all of their replicas; restore a store that has them, or accept the "
-                "loss with nodetool recreate"
+                f"{len(lost)} partitions have lost all of their complete replicas; restore a store that has them, "
+                "or accept the loss with nodetool recreate"
             )
         involved = {*self._find_members(partitions), *(owner for part in partitions for owner in roster.owners[part])}
         if down := sorted(roster.endpoints[host_id] for host_id in involved if not ring.is_member_alive(host_id)):
@@ -202,15 +204,14 @@ class Handoff:
         return {partition: state for partition, state in transitions.items() if state not in deferred}
 
     async def _check_for_missed_purges(self) -> None:
-        """Stop serving reads from partitions that were purged without this store, which must then be an old backup.
+        """Stop serving reads from partitions that were purged without this store, such as an old backup.
 
-        A store can only be restored while its node is stopped, so each peer is asked once after the start.
+        That can only happen while this member is stopped or cut off, so each peer is asked once when it becomes alive.
         """
         ring = self._ring
-        if self._unasked_peers is None:
-            self._unasked_peers = self._find_members(ring.member.find_partitions(PartitionState.COMPLETE))
-        self._unasked_peers &= ring.roster.members.keys() - {ring.host_id}
-        if not (replies := await self._exchange.exchange_with(self._unasked_peers, with_watermarks=True)):
+        self._asked_peers = set(filter(ring.is_member_alive, self._asked_peers))
+        unasked_peers = ring.roster.members.keys() - self._asked_peers
+        if not (replies := await self._exchange.exchange_with(unasked_peers, with_watermarks=True)):
             return
         local = await in_thread(self._executor, self._service.peer_service.watermarks[self._keyspace].read)
         missed = {
@@ -220,7 +221,7 @@ class Handoff:
             if reply.watermarks is not None and reply.watermarks.purge_watermarks[partition] > local.repaired[partition]
         }.intersection(ring.member.find_partitions(PartitionState.COMPLETE))
         await self._set_unchanged(self._read_change_counts(missed), PartitionState.FILLING)
-        self._unasked_peers -= replies.keys()
+        self._asked_peers.update(replies)
 
     async def _enroll(self) -> None:
         ring = self._ring
@@ -265,19 +266,23 @@ class Handoff:
         self._undropped.discard(partition)
 
     async def recreate(self, partitions: Sequence[int]) -> None:
-        """Make this member the first holder of those ``partitions`` that have none.
+        """Make those ``partitions`` that are lost available again, with the rows that their holders still have.
 
         Raises:
             StoreError: The store failed.
         """
+        ring = self._ring
 
         def find_transitions(roster: Roster) -> dict[int, PartitionState]:
-            return dict.fromkeys(set(partitions).intersection(roster.find_lost_partitions()), PartitionState.COMPLETE)
+            unheld = [partition for partition in partitions if not roster.find_members(partition, HOLDING_STATES)]
+            return dict.fromkeys(unheld, PartitionState.COMPLETE)
 
+        await ring.accept_loss(partitions)
+        await self._exchange.exchange_with(self._find_members(partitions), recreated=partitions)
         async with self._empty_lock:
             for partition in partitions:
                 await self._drop(partition)
-            await self._ring.set_states(find_transitions)
+            await ring.set_states(find_transitions)
 
     # --- partitions with rows ---
 
@@ -314,7 +319,9 @@ class Handoff:
         if not counts:
             return
         options = RepairOptions(token_ranges=tuple(PARTITION_RANGES[partition] for partition in counts))
-        updates = self._service.repair(self._keyspace, options, on_repaired=partial(self._finish, counts))
+        updates = self._service.repair(
+            self._keyspace, options, on_repaired=partial(self._finish, self._ring.roster, counts)
+        )
         try:
             async with aclosing(updates):
                 async for update in updates:
@@ -329,21 +336,34 @@ class Handoff:
             self._rows_streamed += 0 if self._update is None else self._update.statistics.rows_moved
             self._update = None
 
-    async def _finish(self, counts: Mapping[int, int], selections: Sequence[SelectedRange]) -> None:
+    async def _finish(self, before: Roster, counts: Mapping[int, int], selections: Sequence[SelectedRange]) -> None:
         """Complete or release the partitions of ``selections``, which a full repair has just synchronized."""
         ring = self._ring
         participants: dict[int, set[str]] = {}
         for selection in selections:
             first, last = node_span(selection.token_range, BUCKET_LEVEL)
-            participants |= {partition: set(selection.replicas) for partition in range(first, last + 1)}
+            host_ids = {ring.roster.host_ids.get(endpoint, "") for endpoint in selection.replicas}
+            participants |= dict.fromkeys(range(first, last + 1), host_ids)
         states = {partition: ring.member.partitions[partition] for partition in participants}
         filled = {partition: counts[partition] for partition in states if states[partition] == PartitionState.FILLING}
         drained = {partition: counts[partition] for partition in states if states[partition] == PartitionState.DRAINING}
         if filled:
-            await self._set_unchanged(filled, PartitionState.COMPLETE)
-            logger.info("handoff: partitions that are now complete on this node: %d", len(filled))
+            await self._complete(before, filled, participants)
         if drained:
             await self._release(drained, participants)
+
+    async def _complete(self, before: Roster, counts: Mapping[int, int], participants: Mapping[int, set[str]]) -> None:
+        ring = self._ring
+        sources = {host_id for host_id, member in before.members.items() if not member.sources.isdisjoint(counts)}
+        replies = await self._exchange.exchange_with(sources)
+        entries = [ring.member, *(reply.member for reply in replies.values())]
+        completed = {
+            partition: count
+            for partition, count in counts.items()
+            if can_complete(before, partition, participants[partition], entries)
+        }
+        await self._set_unchanged(completed, PartitionState.COMPLETE)
+        logger.info("handoff: partitions that are now complete on this node: %d", len(completed))
 
     async def _release(self, counts: Mapping[int, int], participants: Mapping[int, set[str]]) -> None:
         ring = self._ring
@@ -353,9 +373,7 @@ class Handoff:
         releasable = {
             partition: count
             for partition, count in counts.items()
-            if can_release(
-                roster, partition, {roster.host_ids.get(peer, "") for peer in participants[partition]}, entries
-            )
+            if can_release(roster, partition, participants[partition], entries)
             # A session that is open could store rows after the drop, or find that they have vanished.
             and not self._service.peer_service.is_leased(self._keyspace, PARTITION_RANGES[partition])
         }

@@ -7,7 +7,7 @@ before the roster says so, and opened afterward, so that a crash in between leav
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -97,8 +97,9 @@ class Ring:
             raise ClusterError(REMOVED_MESSAGE)
         if member is None or roster.is_removed(member) or (config.rejoin and not any(member.partitions)):
             view = self._gossiper.member(info.endpoint)
-            predecessors = view.replaces if view is not None and config.replace else ()
-            roster = roster.merge(Roster(removed=dict(predecessors)))
+            # A new node inherits the predecessors of whoever had its address, but must not take their partitions.
+            is_successor = config.replace or self._gossiper.previous_generation
+            predecessors = view.replaces if view is not None and is_successor else ()
             member = Member(
                 host_id=info.host_id,
                 endpoint=info.endpoint,
@@ -213,6 +214,18 @@ class Ring:
     async def set_states(self, find_transitions: Callable[[Roster], Mapping[int, PartitionState]]) -> None:
         """Make the transitions that ``find_transitions`` returns for the current roster, as :meth:`update` does."""
         await self.update_member(lambda roster: roster.members[self.host_id].with_states(find_transitions(roster)))
+
+    async def accept_loss(self, partitions: Collection[int]) -> None:
+        """Make this member a source of those ``partitions`` that it holds and that are lost, as :meth:`update` does."""
+
+        def change(roster: Roster) -> Member:
+            member = roster.members[self.host_id]
+            held = set(member.find_partitions(*HOLDING_STATES))
+            return replace(
+                member, sources=member.sources | held.intersection(partitions, roster.find_lost_partitions())
+            )
+
+        await self.update_member(change)
 
     async def merge(self, other: Roster) -> None:
         """Merge the roster of a peer, as :meth:`update` does.

@@ -22,14 +22,14 @@ from antientropy.cluster.admin import (
     ShardedRepairAdmin,
     build_ring_overview,
 )
-from antientropy.cluster.exchange import RosterExchange
+from antientropy.cluster.exchange import DIGEST_KEY, RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.node import ReplicaNode
 from antientropy.cluster.ring import REMOVED_MESSAGE, Ring
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import token_of
-from antientropy.core.placement import PARTITIONS, partition_of
-from antientropy.core.roster import HOLDING_STATES, WRITABLE_STATES, Member, PartitionState, Roster
+from antientropy.core.placement import partition_of
+from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState, Roster
 from antientropy.core.rows import Row
 from antientropy.core.schedule import SchedulerSettings
 from antientropy.errors import (
@@ -148,6 +148,8 @@ class ShardedNode(ReplicaNode):
             interval_seconds=gossiper.config.interval_seconds,
         )
         self.repair_service.peer_service.exchange_roster = self._exchange.handle
+        # From its first message on, peers must be able to tell this node from a member that has no store.
+        gossiper.add_metadata({DIGEST_KEY: "starting"})
         self._write_lock = threading.Lock()
         self._decommission_lock = asyncio.Lock()
         self._tasks: list[asyncio.Task[None]] = []
@@ -568,13 +570,7 @@ class ShardedNode(ReplicaNode):
                 f"cannot remove {host_id}: only {alive_count} of the other {len(others)} members are up, so this node "
                 "may be on the smaller side of a network partition; force the removal if the others are gone for good"
             )
-        states = (PartitionState.COMPLETE, PartitionState.DRAINING)
-        sole_count = sum(
-            roster.members[host_id].partitions[partition] in HOLDING_STATES
-            and not set(roster.find_members(partition, states)) - {host_id}
-            for partition in range(PARTITIONS)
-        )
-        if sole_count:
+        if sole_count := len(roster.find_sole_sources(host_id)):
             raise ClusterError(
                 f"cannot remove {host_id}: no other member has a complete copy of {sole_count} of its partitions; "
                 "start it again, or force the removal and accept the loss of rows"
@@ -602,7 +598,7 @@ class ShardedNode(ReplicaNode):
         return self.status().rows_dropped - dropped_count
 
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int:
-        """Accept the loss of the partitions whose replicas are all gone, and make them available again without rows.
+        """Accept the loss of the partitions that have no complete replica, and make them available with what is left.
 
         Args:
             partitions: The partitions whose loss is accepted, or None for all that are lost.
@@ -623,5 +619,5 @@ class ShardedNode(ReplicaNode):
         ]
         await self._handoff.recreate(lost)
         if lost:
-            logger.warning("an operator recreated %d lost partitions without their rows", len(lost))
+            logger.warning("an operator recreated %d lost partitions, whose missing rows are now gone", len(lost))
         return len(lost)

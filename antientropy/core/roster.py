@@ -19,7 +19,9 @@ These invariants hold:
    it has inherited their watermarks. Only the creation of the cluster, or an operator, makes a first holder.
 4. The replicas of a partition are all members whose state is not NONE. A repair is *full* if all of them participated
    and saw the same replicas.
-5. FILLING becomes COMPLETE only through a full repair that started in that state.
+5. FILLING becomes COMPLETE only through a full repair that started in that state, and in which a *source* participated.
+   A source is a holder that has been COMPLETE since it enrolled. A partition without a source is *lost*, whatever rows
+   its holders have, until an operator accepts the loss.
 6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
    owner participated and reported afterward that it is COMPLETE.
 
@@ -108,6 +110,8 @@ class Member:
     """The number of changes to this entry."""
     partitions: bytes = bytes(PARTITIONS)
     """The :class:`PartitionState` of each partition."""
+    sources: frozenset[int] = frozenset()
+    """The partitions that have been complete on the member since it enrolled."""
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -125,7 +129,9 @@ class Member:
         partitions = bytearray(self.partitions)
         for partition, state in states.items():
             partitions[partition] = state
-        return replace(self, partitions=bytes(partitions))
+        sources = {partition for partition in self.sources if partitions[partition] in HOLDING_STATES}
+        sources.update(partition for partition, state in states.items() if state == PartitionState.COMPLETE)
+        return replace(self, partitions=bytes(partitions), sources=frozenset(sources))
 
 
 @dataclass(frozen=True)
@@ -194,10 +200,14 @@ class Roster:
         return sorted([host_id for host_id, member in self.members.items() if member.partitions[partition] in states])
 
     def find_lost_partitions(self) -> list[int]:
-        """Return the partitions whose holders have all been removed or have lost their stores."""
-        columns = zip(bytes(PARTITIONS), *(member.partitions for member in self.members.values()), strict=True)
-        lost = [partition for partition, states in enumerate(columns) if HOLDING_STATES.isdisjoint(states)]
-        return lost if self.created_at else []
+        """Return the partitions whose sources have all been removed or have lost their stores."""
+        lost = set(range(PARTITIONS)).difference(*(member.sources for member in self.members.values()))
+        return sorted(lost) if self.created_at else []
+
+    def find_sole_sources(self, host_id: str) -> frozenset[int]:
+        """Return the partitions that would be lost if the member ``host_id`` were removed."""
+        others = (member.sources for member in self.members.values() if member.host_id != host_id)
+        return self.members[host_id].sources.difference(*others)
 
     def are_owners_complete(self, partition: int) -> bool:
         """Return True if ``partition`` has owners, and all of them are known to be complete."""
@@ -221,6 +231,8 @@ def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Rost
     if not (is_rolled_back or merged.created_at < roster.created_at):
         return merged.with_member(local), False
     local = local.with_states(dict.fromkeys(local.find_partitions(PartitionState.COMPLETE), PartitionState.FILLING))
+    if merged.created_at < roster.created_at:
+        local = replace(local, sources=frozenset())
     if is_rolled_back:
         local = replace(local, joined=remembered.joined, sequence=remembered.sequence)
     return merged.with_member(replace(local, sequence=local.sequence + 1)), True
@@ -260,12 +272,32 @@ def find_sponsors(roster: Roster, partition: int, replies: Iterable[Member]) -> 
 
 def find_pending_partitions(roster: Roster, host_id: str) -> list[int]:
     """Return the partitions for which the member ``host_id`` needs a full repair in order to make progress."""
+    lost = set(roster.find_lost_partitions())
     return [
         partition
         for partition, state in enumerate(roster.members[host_id].partitions)
-        if (state == PartitionState.FILLING and host_id in roster.owners[partition])
+        if (state == PartitionState.FILLING and host_id in roster.owners[partition] and partition not in lost)
         or (state == PartitionState.DRAINING and roster.are_owners_complete(partition))
     ]
+
+
+def can_complete(before: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
+    """Return True if a member that was filling ``partition`` throughout a full repair has all of its rows.
+
+    Args:
+        before: The roster when the repair started.
+        partition: The partition that was repaired.
+        participants: The host IDs of the participants of the repair.
+        replies: The entries that members have reported about themselves after the repair, including the local one.
+    """
+    return any(
+        (earlier := before.members.get(member.host_id)) is not None
+        and member.host_id in participants
+        and earlier.joined == member.joined
+        and partition in earlier.sources
+        and partition in member.sources
+        for member in replies
+    )
 
 
 def can_release(roster: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:

@@ -273,6 +273,7 @@ class Roster(_message.Message):
         GENERATION_FIELD_NUMBER: _builtins.int
         SEQUENCE_FIELD_NUMBER: _builtins.int
         PARTITIONS_FIELD_NUMBER: _builtins.int
+        SOURCES_FIELD_NUMBER: _builtins.int
         host_id: _builtins.str
         endpoint: _builtins.str
         datacenter: _builtins.str
@@ -289,6 +290,8 @@ class Roster(_message.Message):
         """The number of changes to this entry."""
         partitions: _builtins.bytes
         """The state of each of the 256 partitions, as 4 bits each, with the first partition in the high bits."""
+        sources: _builtins.bytes
+        """The partitions that have been complete on the member since it enrolled, as a little-endian bit mask."""
         def __init__(
             self,
             *,
@@ -303,10 +306,11 @@ class Roster(_message.Message):
             generation: _builtins.int = ...,
             sequence: _builtins.int = ...,
             partitions: _builtins.bytes = ...,
+            sources: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenter", b"datacenter", "endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "is_leaving", b"is_leaving", "joined", b"joined", "partitions", b"partitions", "placement_key", b"placement_key", "rack", b"rack", "replication_factor", b"replication_factor", "sequence", b"sequence"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenter", b"datacenter", "endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "is_leaving", b"is_leaving", "joined", b"joined", "partitions", b"partitions", "placement_key", b"placement_key", "rack", b"rack", "replication_factor", b"replication_factor", "sequence", b"sequence", "sources", b"sources"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,6 +369,7 @@ class ExchangeRosterRequest(_message.Message):
     ROSTER_FIELD_NUMBER: _builtins.int
     WITH_WATERMARKS_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    RECREATED_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     host_id: _builtins.str
     """The host ID that the caller expects at this endpoint."""
@@ -372,6 +377,8 @@ class ExchangeRosterRequest(_message.Message):
     """Whether the caller is enrolling, and needs the watermarks."""
     caller: _builtins.str
     """The host ID of the caller."""
+    recreated: _builtins.bytes
+    """The lost partitions whose loss an operator has accepted, as a bit mask. The peer becomes a source of those it holds."""
     @_builtins.property
     def roster(self) -> Global___Roster: ...
     def __init__(
@@ -382,10 +389,11 @@ class ExchangeRosterRequest(_message.Message):
         roster: Global___Roster | None = ...,
         with_watermarks: _builtins.bool = ...,
         caller: _builtins.str = ...,
+        recreated: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "host_id", b"host_id", "keyspace", b"keyspace", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "host_id", b"host_id", "keyspace", b"keyspace", "recreated", b"recreated", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import dataclasses
 import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -142,7 +143,7 @@ class AsyncGossiper(GossiperBase):
         own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
         self._services: list[Callable[[grpc.aio.Server], None]] = list(services)
-        self._accepts_services = True
+        self._has_been_started = False
         register_services = functools.partial(self._register_services, is_relayed=own_thread)
         runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
         if own_thread:
@@ -174,7 +175,7 @@ class AsyncGossiper(GossiperBase):
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
         self._application_loop = asyncio.get_running_loop()
-        self._accepts_services = False
+        self._has_been_started = True
         if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
             timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
             self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)
@@ -202,9 +203,24 @@ class AsyncGossiper(GossiperBase):
         """
         if not callable(register):
             arguments.reject_type("register", register, "a function")
-        if not self._accepts_services:
+        if self._has_been_started:
             raise LifecycleError("cannot add a service to a gossiper that has been started; pass one that has not")
         self._services.append(register)
+
+    def add_metadata(self, values: Mapping[str, str]) -> None:
+        """Add to the values that this node publishes from its first message on, like the setting ``metadata``.
+
+        Args:
+            values: The keys and values to add.
+
+        Raises:
+            ConfigError: A key or a value is invalid.
+            LifecycleError: The gossiper has already been started. Use :meth:`publish` instead.
+        """
+        if self._has_been_started:
+            raise LifecycleError("cannot add initial metadata to a gossiper that has been started; use publish()")
+        metadata = {**dict(self.config.metadata), **values}
+        self.config = self._runner.config = dataclasses.replace(self.config, metadata=metadata)
 
     def _register_services(self, server: grpc.aio.Server, *, is_relayed: bool) -> None:
         if is_relayed:

@@ -180,11 +180,11 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
 @node_command("nodetool recreate", "nodetool recreate --yes --output json")
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 def recreate(options: Options, *, is_confirmed: bool) -> None:
-    """Recreate lost partitions without their rows.
+    """Accept the loss of rows, and make lost partitions available.
 
-    A partition of a sharded cluster is lost when all nodes that held it have been removed or have lost their stores.
-    It rejects reads and writes until such a store is restored, or until this command accepts the loss. All members must
-    be up.
+    A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed or have lost
+    their stores. It rejects reads until such a store is restored, or until this command accepts the loss. Rows that
+    other nodes have already received are kept. All members must be up.
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:
         lost = [entry.partition for entry in node.call_ring("DescribeRing").partitions if entry.lost]
@@ -192,7 +192,7 @@ def recreate(options: Options, *, is_confirmed: bool) -> None:
             options.show({"recreated_count": 0, "lost_count": 0}, "No partitions are lost")
             return
         if not is_confirmed:
-            warning = f"this gives up all rows of {format_count(len(lost), 'lost partition')}"
+            warning = f"this gives up the missing rows of {format_count(len(lost), 'lost partition')}"
             if not sys.stdin.isatty():
                 raise NodetoolError(f"{warning}; confirm with --yes", ExitStatus.USAGE)
             if not click.confirm(f"{warning.capitalize()} ({format_partition_numbers(lost)}). Continue?", err=True):
@@ -200,7 +200,7 @@ def recreate(options: Options, *, is_confirmed: bool) -> None:
         response = node.call_ring("RecreatePartitions", _EXCHANGE_SECONDS, partitions=lost)
     options.show(
         {"recreated_count": response.recreated_count, "lost_count": response.lost_count},
-        f"Recreated {format_count(response.recreated_count, 'partition')} without rows",
+        f"Recreated {format_count(response.recreated_count, 'partition')} without the lost rows",
     )
     if response.lost_count:
         message = f"the node has meanwhile learned of {format_count(response.lost_count, 'more lost partition')}"

@@ -45,7 +45,7 @@ class ShardedCluster:
 
     async def start(self, *numbers: int, **settings: Any) -> None:
         for number in numbers:
-            defaults = {
+            defaults: dict[str, Any] = {
                 "cluster_name": "test",
                 "listen": self.endpoint(number),
                 "host_id": self.host_id(number),

@@ -26,6 +26,7 @@ MEMBER = Member(
     generation=5,
     sequence=6,
     partitions=bytes(number % 5 for number in range(256)),
+    sources=frozenset({3, 254}),
 )
 ROSTER = Roster(7, {"a": MEMBER}, {"b": 3})
 
@@ -40,6 +41,7 @@ def test_round_trip() -> None:
         *[(name, "") for name in ("host_id", "endpoint")],
         *[(name, "x" * 300) for name in ("host_id", "endpoint", "placement_key", "datacenter", "rack")],
         *[("partitions", value) for value in (b"", bytes(127), bytes(129), b"\x05" * 128, b"\x50" * 128)],
+        *[("sources", value) for value in (b"\x01", bytes(33))],
         *[("replication_factor", value) for value in (0, 65)],
         *[(name, 2**64 - 1) for name in ("joined", "generation", "sequence")],
     ],

@@ -127,6 +127,11 @@ async def test_replacement_takes_over_exactly_the_partitions_of_the_dead_node(cl
     await cluster.settle()
     assert [cluster.host_id(6) in owners for owners in cluster[1].roster.owners] == owned
     assert [cluster[number].status().rows_streamed for number in (1, 2, 3, 4)] == streamed
+    await cluster.kill(6)
+    del cluster.stores[6]
+    await cluster.start(6)
+    await cluster.settle()
+    assert [cluster.host_id(6) in owners for owners in cluster[1].roster.owners] == owned
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
@@ -152,15 +157,20 @@ async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_row
     backup.apply(store.scan())
     for name in ("host_id", "roster", "closed", "fence", "repaired"):
         backup.write_metadata(name, store.read_metadata(name) or b"")
+    await cluster.kill(1, 2)  # The backup knows none of the members that remain.
+    for old, new in ((1, 4), (2, 5)):
+        await asyncio.sleep(30)
+        await cluster.start(new, replace=cluster.host_id(old))
+    await cluster.settle()
     await cluster.write(KEYS, deleted=True)
     for _ in range(2):
         await cluster.repair_all()
     await cluster.kill(3)
     cluster.stores[3] = backup
-    await cluster.start(3)
+    await cluster.start(3, seeds=(cluster.endpoint(4),))
     await cluster.wait_until(lambda: "stale" in cluster[3].status().blocker)
     for key in KEYS:
-        assert await cluster[1].get(key) is None
+        assert await cluster[4].get(key) is None
         with pytest.raises(ReadRejectedError):
             await cluster[3].get(key)
 
@@ -224,13 +234,66 @@ async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them
     with pytest.raises(ClusterError, match="no reply"):
         await cluster[1].recreate_lost_partitions()
     await cluster[1].remove(cluster.host_id(3), force=True)
-    with pytest.raises(ClusterError, match="lost all of their replicas"):
+    with pytest.raises(ClusterError, match="lost all of their complete"):
         await cluster[2].wait_ready(timeout_seconds=20)
     assert cluster[1].read_replicas(lost_key) == ()
     assert await cluster[1].recreate_lost_partitions() > 0
     await cluster.settle()
     await cluster.write(KEYS)
     cluster.assert_rows_are_on_exactly_their_owners(1)
+
+
+async def lose_the_only_source(cluster: ShardedCluster) -> None:
+    """Leave node 1 down as the only complete replica, and node 2 with a part of the rows."""
+    cluster.replication_factor = 2
+    await cluster.grow_and_fill(2)
+    for key in KEYS:  # Rows of this size take several messages.
+        cluster.truth[key] = Row(key, int(cluster.now() * 1e6), bytes(50_000))
+    cluster.stores[1].apply(cluster.truth.values())
+    await cluster.kill(2)
+    del cluster.stores[2]
+    cluster[1].repair_service.throttle.set_limit(400_000)
+    await cluster.start(2)
+    await cluster.wait_until(lambda: cluster.stores[2].row_count)
+    await cluster.kill(1)
+    await asyncio.sleep(30)
+    assert 0 < cluster.stores[2].row_count < len(KEYS)
+
+
+@in_cluster
+async def test_partly_filled_replicas_do_not_complete_each_other(cluster: ShardedCluster) -> None:
+    await lose_the_only_source(cluster)
+    del cluster.stores[1]
+    await cluster.start(1, 3)
+    await asyncio.sleep(30)
+    missing_key = next(key for key in KEYS if cluster.stores[2].get(key) is None)
+    assert cluster[3].read_replicas(missing_key) == ()
+    assert "lost" in cluster[2].status().blocker
+    remaining = {row.key for store in cluster.stores.values() for row in store.scan()}
+    assert await cluster[3].recreate_lost_partitions() > 0
+    await cluster.settle()
+    cluster.truth = {key: cluster.truth[key] for key in remaining}
+    cluster.assert_rows_are_on_exactly_their_owners(2)
+
+
+@in_cluster
+async def test_gossip_does_not_remove_the_only_complete_replica(cluster: ShardedCluster) -> None:
+    await lose_the_only_source(cluster)
+    cluster[2].gossiper.remove(cluster.host_id(1))
+    await asyncio.sleep(30)
+    assert cluster.endpoint(1) in cluster[2].status().blocker
+    await cluster.start(1, rejoin=True)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners(2)
+
+
+@in_cluster
+async def test_node_announces_its_store_in_its_first_message(cluster: ShardedCluster) -> None:
+    """Otherwise a node that has lost its store takes a starting peer for a plain member, and creates a new cluster."""
+    await cluster.start(1)
+    assert "antientropy.roster" in dict(cluster[1].gossiper.config.metadata)
+    with pytest.raises(LifecycleError, match="publish"):
+        cluster[1].gossiper.add_metadata({"late": "value"})
 
 
 @in_cluster

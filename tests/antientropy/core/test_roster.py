@@ -17,6 +17,7 @@ from antientropy.core.roster import (
     Member,
     PartitionState,
     Roster,
+    can_complete,
     can_release,
     find_pending_partitions,
     find_sponsors,
@@ -109,10 +110,25 @@ def test_node_at_the_address_of_a_dead_member_does_not_stand_in_for_it() -> None
     assert view.host_ids == {"h:1": "a", "b:0": "b"}
 
 
-def test_partition_is_lost_when_nobody_may_have_its_rows() -> None:
-    assert roster(member("a", DRAINING)).find_lost_partitions() == list(range(1, PARTITIONS))
-    assert roster(member("a", ENROLLING)).find_lost_partitions() == list(range(PARTITIONS))
+def test_partition_is_lost_when_no_holder_has_been_complete() -> None:
+    source = member("a", COMPLETE)
+    for state in (FILLING, DRAINING):
+        assert roster(source.with_states({0: state})).find_lost_partitions() == list(range(1, PARTITIONS))
+        assert roster(member("a", state)).find_lost_partitions() == list(range(PARTITIONS))
+    assert not source.with_states({0: NONE}).with_states({0: FILLING}).sources
     assert roster(member("a"), created_at=0).find_lost_partitions() == []
+    assert roster(source, member("b", FILLING)).find_sole_sources("a") == {0}
+    assert not roster(source, member("b", COMPLETE)).find_sole_sources("a")
+
+
+def test_completion_needs_a_participant_that_was_a_source_throughout() -> None:
+    me, source, filling = member("me", FILLING), member("a", COMPLETE), member("a", FILLING)
+    assert can_complete(roster(me, source), 0, {"me", "a"}, [me, source])
+    assert not can_complete(roster(me, source), 0, {"me"}, [me, source])
+    assert not can_complete(roster(me, source), 0, {"me", "a"}, [me, filling])
+    assert not can_complete(roster(me, filling), 0, {"me", "a"}, [me, source])
+    assert not can_complete(roster(me), 0, {"me", "a"}, [me, source])
+    assert not can_complete(roster(me, source), 0, {"me", "a"}, [me, replace(source, joined=11)])
 
 
 @pytest.mark.parametrize(
@@ -146,7 +162,8 @@ def test_partition_without_owners_is_not_drained() -> None:
 @pytest.mark.parametrize(
     ("is_owner", "state", "peer_state", "is_pending"),
     [
-        (True, FILLING, FILLING, True),
+        (True, FILLING, COMPLETE, True),
+        (True, FILLING, FILLING, False),
         (True, COMPLETE, COMPLETE, False),
         (False, FILLING, COMPLETE, False),
         (False, DRAINING, COMPLETE, True),
