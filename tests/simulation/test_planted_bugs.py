@@ -488,14 +488,14 @@ SHARDED_BUGS = (
     ),
     PlantedBug(
         "the store of a removed member is not accepted again",
-        3,
+        34,
         "removed_member_accepted",
         SourcePatch(roster.Roster, "is_removed", ("member.joined", "member.generation")),
         SourcePatch(roster.Roster, "merge", ("member.joined", "member.generation")),
     ),
     PlantedBug(
         "a released partition is dropped",
-        0,
+        1,
         "tombstones_remain",
         SourcePatch(BaseRowStore, "drop_range", ("removed_count = 0", "return 0")),
     ),
