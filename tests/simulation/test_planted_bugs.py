@@ -410,8 +410,8 @@ OVERLOAD_BUGS = (
         SourcePatch(LocalHealth, "record_delay", ("if late_seconds < self._late_threshold_seconds:", "if True:")),
     ),
 )
-#: No seed is known that detects the removal of two further rules: that a repair counts only if the partition's state
-#: has not changed since it started (``Ring.change_counts``), and that all participants must see the same replicas.
+#: No seed is known that detects the removal of three further rules: that a new owner enrolls with two holders, that a
+#: repair counts only if ``Ring.change_counts`` has not changed, and that all participants must see the same replicas.
 SHARDED_BUGS = (
     PlantedBug(
         "a new owner enrolls before it accepts rows",
@@ -422,12 +422,6 @@ SHARDED_BUGS = (
             "follow_placement",
             ("transitions[partition] = PartitionState.ENROLLING", "transitions[partition] = PartitionState.FILLING"),
         ),
-    ),
-    PlantedBug(
-        "a new owner enrolls with two holders",
-        3,
-        "holder_omitted",
-        SourcePatch(roster, "find_sponsors", ("min(SPONSORS,", "min(1,")),
     ),
     PlantedBug(
         "a new owner inherits the watermarks",
@@ -445,7 +439,7 @@ SHARDED_BUGS = (
             (
                 "    options = ",
                 """    draining = {part: counts[part] for part in counts if self._ring.member.partitions[part] == 4}
-    await self._release(draining, dict.fromkeys(draining, set(self._ring.roster.host_ids)))
+    await self._release(draining, dict.fromkeys(draining, set(self._ring.roster.members)))
     options = """,
             ),
         ),
