@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
@@ -16,7 +18,9 @@ from antientropy import (
     ShardedNode,
     StoreCorruptError,
     WriteRejectedError,
+    partition_of,
 )
+from antientropy.core.roster import PartitionState
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError
 
 
@@ -241,6 +245,29 @@ async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them
     await cluster.settle()
     await cluster.write(KEYS)
     cluster.assert_rows_are_on_exactly_their_owners(1)
+
+
+@in_cluster
+async def test_partition_that_accepted_a_write_during_its_repair_is_not_dropped(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    node = cluster[4]
+    key = next(key for key in KEYS if node.gossiper.endpoint in node.replicas(key))
+    ring, finish, partition = node._ring, node._handoff._finish, partition_of(key)
+    row = cluster.truth[key] = Row(key, int((cluster.now() + 60) * 1e6), b"only node 4 has this")
+
+    async def reopen_and_finish(*arguments: Any) -> None:
+        """Act as if the node had owned the partition again for a moment, after the repair had compared it."""
+        if ring.member.partitions[partition] == PartitionState.DRAINING and cluster.stores[4].get(key) != row:
+            await ring.set_states(lambda _: {partition: PartitionState.FILLING})
+            await node.apply([row])
+            await ring.set_states(lambda _: {partition: PartitionState.DRAINING})
+        await finish(*arguments)
+
+    with patch.object(node._handoff, "_finish", reopen_and_finish):
+        await node.decommission(timeout_seconds=200)
+    await cluster.kill(4)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
 
 
 async def lose_the_only_source(cluster: ShardedCluster) -> None:
