@@ -201,11 +201,7 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
             center that does not match the ring.
     """
     local_ranges = membership.ranges(keyspace)
-    matching_ranges = [
-        local_range
-        for local_range in local_ranges
-        if not options.primary_only or local_range.primary == membership.local_endpoint
-    ]
+    matching_ranges = list(local_ranges)
     if options.token_ranges:
         _check_ranges_are_ordered(options.token_ranges)
         matching_ranges = [
@@ -214,9 +210,13 @@ def select_ranges(keyspace: str, options: RepairOptions, membership: Membership)
             for local_range in find_overlapping(matching_ranges, requested_range)
             if (overlap := local_range.token_range.intersection(requested_range)) is not None
         ]
+    # The primary ranges of all nodes together cover the request, so it is not an error that one node has none of them.
+    if not (local_ranges if options.primary_only else matching_ranges):
+        raise RepairRequestError(f"this node holds no range of keyspace {keyspace} that matches the request")
+    if options.primary_only:
+        matching_ranges = [part for part in matching_ranges if part.primary == membership.local_endpoint]
     if not matching_ranges:
-        description = "no primary range" if options.primary_only else "no range"
-        raise RepairRequestError(f"this node holds {description} of keyspace {keyspace} that matches the request")
+        return []
     ranges = _merge_adjacent(sorted(matching_ranges, key=lambda local_range: local_range.token_range))
     if len(ranges) > RANGES_PER_REPAIR_MAX:
         raise RepairRequestError(

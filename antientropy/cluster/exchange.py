@@ -73,8 +73,20 @@ class RosterExchange:
         self._random = random
         self._clock = clock
         self._log_limiter = LogLimiter()
+        self._rivals: dict[str, str] = {}
+        """The endpoint of each removed member that has itself removed this one, by host ID."""
         self.creation_blocker = "the node has just started"
         """The reason why the cluster has not been created yet. It is meaningless once it has been."""
+
+    def find_rivals(self) -> list[str]:
+        """Return the endpoints of the live nodes that run a cluster of their own after removals on both sides."""
+        self._rivals = {
+            host_id: endpoint
+            for host_id, endpoint in self._rivals.items()
+            if (view := self._gossiper.member(endpoint)) is not None
+            and (view.alive, view.host_id, host_id in self._ring.roster.members) == (True, host_id, False)
+        }
+        return sorted(self._rivals.values())
 
     # --- calls ---
 
@@ -111,6 +123,8 @@ class RosterExchange:
             raise PeerMessageError("invalid roster: it lacks the entry of its sender")
         # On the other side of a network partition, an operator may have removed the members that are still in use here.
         if self._ring.is_removed or self._ring.roster.is_removed(roster.members[host_id]):
+            if not self._ring.is_removed and roster.is_removed(self._ring.member):
+                self._rivals[host_id] = roster.members[host_id].endpoint
             return False
         await self._ring.merge(roster)
         return True

@@ -153,6 +153,11 @@ class Handoff:
         ring, roster = self._ring, self._ring.roster
         if not roster.created_at:
             return f"the cluster has not been created: {self._exchange.creation_blocker}"
+        if rivals := self._exchange.find_rivals():
+            return (
+                f"the cluster has split: this node and {', '.join(rivals)} have removed each other, and hold different "
+                "rows; stop one side, and add its nodes again with empty stores"
+            )
         if not partitions:
             return ""
         if lost := partitions.intersection(roster.find_lost_partitions()):

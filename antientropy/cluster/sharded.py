@@ -486,24 +486,25 @@ class ShardedNode(ReplicaNode):
         async with self._decommission_lock:
             if self._ring.member.is_leaving:
                 return
-            self._check_enough_remain(force=force)
+            self._check_enough_remain(self.roster.members, force=force)
             await self._set_leaving(is_leaving=True)
-            # Of two nodes that start to leave at the same time, at least one learns of the other here.
-            await self._exchange.exchange_with(self.roster.members)
+            # Only the members that reply are counted, because any other may be leaving at the same time.
+            replies = await self._exchange.exchange_with(self.roster.members)
             try:
-                self._check_enough_remain(force=force)
+                self._check_enough_remain(replies, force=force)
             except ClusterError:
                 await self._set_leaving(is_leaving=False)
                 raise
 
-    def _check_enough_remain(self, *, force: bool) -> None:
-        others = [member for member in self.roster.staying_members if member.host_id != self._ring.host_id]
+    def _check_enough_remain(self, host_ids: Collection[str], *, force: bool) -> None:
+        counted = set(host_ids) - {self._ring.host_id}
+        others = [member for member in self.roster.staying_members if member.host_id in counted]
         if not others:
-            raise ClusterError("cannot decommission the last node of the cluster")
+            raise ClusterError("cannot decommission the last node of the cluster that is up")
         if not force and len(others) < (required := max(member.replication_factor for member in others)):
             raise ClusterError(
-                f"cannot decommission: {len(others)} nodes would remain, but the replication factor is {required}; add "
-                "a node first, or force the decommission and keep fewer copies"
+                f"cannot decommission: {len(others)} live nodes would remain, but the replication factor is "
+                f"{required}; add or start a node first, or force the decommission and keep fewer copies"
             )
 
     async def cancel_decommission(self) -> None:
@@ -533,13 +534,13 @@ class ShardedNode(ReplicaNode):
             LifecycleError: Gossip rejected the removal, because the member was alive very recently.
         """
         self._check_running()
-        await self._exchange.exchange_with(self.roster.members)
+        replies = await self._exchange.exchange_with(self.roster.members)
         member = self.roster.members.get(host_id)
         if member is None or self._ring.is_member_alive(host_id):
             state = "is not a member" if member is None else "is alive; decommission it instead"
             raise ClusterError(f"cannot remove {host_id}: it {state}")
         if not force:
-            self._check_removal(host_id)
+            self._check_removal(host_id, len(replies) + 1)
         if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
             self.gossiper.remove(host_id, order=order)
         else:
@@ -562,18 +563,18 @@ class ShardedNode(ReplicaNode):
         if action != "remove" or not member.host_id.startswith(prefix) or member.generation > generation_max:
             raise ClusterError(f"cannot remove {member.host_id}: the operator's order {command!r} does not cover it")
 
-    def _check_removal(self, host_id: str) -> None:
+    def _check_removal(self, host_id: str, reached_count: int) -> None:
         roster = self.roster
-        others = [other for other in roster.members if other != host_id]
-        if 2 * (alive_count := sum(map(self._ring.is_member_alive, others))) <= len(others):
-            raise ClusterError(
-                f"cannot remove {host_id}: only {alive_count} of the other {len(others)} members are up, so this node "
-                "may be on the smaller side of a network partition; force the removal if the others are gone for good"
-            )
         if sole_count := len(roster.find_sole_sources(host_id)):
             raise ClusterError(
                 f"cannot remove {host_id}: no other member has a complete copy of {sole_count} of its partitions; "
                 "start it again, or force the removal and accept the loss of rows"
+            )
+        # The member itself is counted, because otherwise both halves of an even split could remove each other.
+        if 2 * reached_count <= len(roster.members):
+            raise ClusterError(
+                f"cannot remove {host_id}: only {reached_count} of {len(roster.members)} members are up, so the others "
+                "may be on the other side of a network partition; force the removal if they are gone for good"
             )
 
     async def cleanup(self, *, timeout_seconds: float | None = None) -> int:
@@ -588,11 +589,16 @@ class ShardedNode(ReplicaNode):
             The number of rows that were dropped during the call.
 
         Raises:
-            ClusterError: The time ran out, or the node has stopped.
+            ClusterError: The time ran out, the node has stopped, or it does not reach a majority of the members.
         """
         self._check_running()
         dropped_count = self.status().rows_dropped
-        await self._exchange.exchange_with(self.roster.members)
+        reached_count = len(await self._exchange.exchange_with(self.roster.members)) + 1
+        if 2 * reached_count <= len(self.roster.members):
+            raise ClusterError(
+                f"cannot tell which partitions this node owns: it reaches only {reached_count} of "
+                f"{len(self.roster.members)} members"
+            )
         self._handoff.schedule_sweep()
         await self._wait_until(lambda: not self.status().outgoing, timeout_seconds)
         return self.status().rows_dropped - dropped_count

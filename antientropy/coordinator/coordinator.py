@@ -177,7 +177,7 @@ class RepairCoordinator:
             self.progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
             )
-        self.progress.set_fraction_done(self._finished_count / len(context.ranges))
+        self.progress.set_fraction_done(self._finished_count / max(1, len(context.ranges)))
         await self._confirm()
         return unequal_ranges
 
@@ -345,12 +345,14 @@ class RepairCoordinator:
             reasons = reasons or [f"{endpoint} {_PEER_DOWN_REASON}" for endpoint in self._down_peers]
             return RepairState.FAILED, f"{operation} failed: no replica participated: {'; '.join(reasons)}"
         if not self._participating_peers:
-            if all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):
-                message = f"Replication factor is 1. No repair is needed for keyspace '{context.keyspace}'"
-                self._notes = ["the replication factor is 1, so there was nothing to compare"]
-                return RepairState.COMPLETED, message
-            self._notes = ["no other replica was selected, so there was nothing to compare"]
-            return RepairState.COMPLETED, f"{operation} completed successfully: no other replica was selected"
+            if not context.ranges:
+                reason = "this node is not the primary replica of any requested token"
+            elif all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):
+                reason = "this node is the only replica"
+            else:
+                reason = "no other replica was selected"
+            self._notes = [f"{reason}, so there was nothing to compare"]
+            return RepairState.COMPLETED, f"{operation} completed successfully: {reason}"
         if reasons:
             return (
                 RepairState.PARTIAL,
@@ -358,6 +360,8 @@ class RepairCoordinator:
             )
         notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
         notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
+        if count := sum(len(selection.replicas) > 1 and not selection.peers for selection in context.ranges):
+            notes.append(f"{count} of {len(context.ranges)} ranges were not compared, as no other replica was selected")
         self._notes = list(notes)
         if _count_tokens(context.options.token_ranges) > _count_tokens([part.token_range for part in context.ranges]):
             kind = "primary replica" if context.options.primary_only else "replica"

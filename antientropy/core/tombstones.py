@@ -106,6 +106,8 @@ The protocol does not protect against:
 * all replicas of a range losing their watermarks at the same time;
 * the loss of a row or tombstone below the purge watermark that only one replica has, because it was away or was
   restored with an old write fence. Such a tombstone is expired like any other;
+* rejecting current replicas as stale when a node takes over a range that shares a bucket with one that it has purged
+  more recently. The range must be repaired before it moves, unless its ends are the ends of buckets;
 * an application that uses one store with two different replica sets;
 * a clock that is ahead of the others by more than the propagation delay. The writes of the other nodes are then
   rejected and counted, so they are not lost silently.

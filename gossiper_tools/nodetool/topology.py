@@ -180,7 +180,7 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
 @node_command("nodetool recreate", "nodetool recreate --yes --output json")
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 def recreate(options: Options, *, is_confirmed: bool) -> None:
-    """Accept the loss of rows, and make lost partitions available.
+    """Make lost partitions available again.
 
     A partition of a sharded cluster is lost when all nodes that had a complete copy have been removed or have lost
     their stores. It rejects reads until such a store is restored, or until this command accepts the loss. Rows that

@@ -13,9 +13,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from repair_cluster import memory_cluster, run_repair
 from token_ring import TokenRing, compute_ring, find_range, make_keys, token_ring
 
-from antientropy import RepairOptions, RepairState, RowDigests, SelectedRange, TokenRange
+from antientropy import (
+    MemoryRowStore,
+    RepairConfig,
+    RepairOptions,
+    RepairState,
+    ReplicatedRange,
+    Row,
+    RowDigests,
+    SelectedRange,
+    TokenRange,
+)
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
@@ -324,3 +335,51 @@ async def test_requested_tokens_that_are_not_held_are_skipped_and_mentioned() ->
 async def test_sole_replica_purges_its_tombstones() -> None:
     async with token_ring(1, 4) as ring:
         await write_delete_and_purge(ring)
+
+
+async def test_node_without_a_primary_range_in_the_span_has_nothing_to_repair() -> None:
+    async with memory_cluster(MemoryRowStore(), MemoryRowStore()) as cluster:
+        last = (await run_repair(cluster[1], RepairOptions(primary_only=True, token_ranges=(TokenRange(0, 5),))))[-1]
+        assert (last.state, "not the primary" in last.notes[0]) == (RepairState.COMPLETED, True)
+
+
+async def test_ranges_without_a_selected_replica_are_mentioned() -> None:
+    async with memory_cluster(MemoryRowStore(), MemoryRowStore(), MemoryRowStore()) as cluster:
+        here, selected, other = cluster.ring.endpoints
+        cluster.ring.parts = [
+            ReplicatedRange(TokenRange(0, 5), (here, selected), here),
+            ReplicatedRange(TokenRange(6, 9), (here, other), here),
+        ]
+        last = (await run_repair(cluster[0], RepairOptions(peers=(selected,))))[-1]
+        assert "1 of 2 ranges were not compared" in last.notes[0]
+
+
+@pytest.mark.parametrize("is_repaired_first", [True, False])
+async def test_range_moves_to_a_node_that_has_purged_its_neighbor_in_the_bucket(is_repaired_first: bool) -> None:
+    config = RepairConfig(version_at=lambda seconds: int(seconds * 1000), purge_interval_seconds=3_600)
+    async with memory_cluster(*(MemoryRowStore() for _ in range(3)), config=config) as cluster:
+        new, *previous = cluster.ring.endpoints
+        moving_row = Row(b"key", int(cluster.clock() * 1000), b"v")
+        tombstone = Row(b"deleted", moving_row.version, b"", True)
+        moving = TokenRange(moving_row.token, moving_row.token)
+        kept = [TokenRange(0, moving.first - 1), TokenRange(moving.last + 1, 2**64 - 1)]
+
+        def place(*replicas: str) -> None:
+            parts = [ReplicatedRange(part, (new,), new) for part in kept]
+            cluster.ring.parts = [parts[0], ReplicatedRange(moving, replicas, previous[0]), parts[1]]
+
+        place(*previous)
+        cluster[0].store.apply([tombstone])
+        cluster[1].store.apply([moving_row])
+        for _ in range(2):
+            cluster.clock.offset_seconds += 7_200
+            await run_repair(cluster[0])
+        assert await cluster[0].service._maintenance.purge("kv") == 1
+        if not is_repaired_first:
+            place(new, *previous)
+            assert (await run_repair(cluster[1]))[-1].state is not RepairState.COMPLETED
+            place(*previous)
+        await run_repair(cluster[1])
+        place(new, *previous)
+        assert (await run_repair(cluster[1]))[-1].state is RepairState.COMPLETED
+        assert cluster[0].store.get(b"key") == moving_row

@@ -412,6 +412,7 @@ OVERLOAD_BUGS = (
 )
 #: No seed is known that detects the removal of three further rules: that a new owner enrolls with two holders, that a
 #: repair counts only if ``Ring.change_counts`` has not changed, and that all participants must see the same replicas.
+#: Directed tests cover them, in ``test_roster``, ``test_sharded_node`` and ``test_free_tokens``.
 SHARDED_BUGS = (
     PlantedBug(
         "a new owner enrolls before it accepts rows",

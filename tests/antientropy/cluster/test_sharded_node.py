@@ -323,13 +323,35 @@ async def test_node_announces_its_store_in_its_first_message(cluster: ShardedClu
         cluster[1].gossiper.add_metadata({"late": "value"})
 
 
-@in_cluster
-async def test_smaller_side_of_a_partition_does_not_remove_members(cluster: ShardedCluster) -> None:
-    await cluster.grow_and_fill(3)
-    await cluster.kill(2, 3)
+async def split_evenly(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(4)
+    for left in (1, 2):
+        for right in (3, 4):
+            cluster.network.cut(cluster.endpoint(left), cluster.endpoint(right))
     await asyncio.sleep(60)
+
+
+@in_cluster
+async def test_half_of_a_cluster_does_not_change_its_members(cluster: ShardedCluster) -> None:
+    await split_evenly(cluster)
     with pytest.raises(ClusterError, match="network partition"):
         await cluster[1].remove(cluster.host_id(3))
+    with pytest.raises(ClusterError, match="1 live nodes would remain"):
+        await cluster[1].decommission(timeout_seconds=10)
+    with pytest.raises(ClusterError, match="reaches only 2 of 4"):
+        await cluster[1].cleanup()
+
+
+@in_cluster
+async def test_split_after_forced_removals_on_both_sides_is_reported(cluster: ShardedCluster) -> None:
+    await split_evenly(cluster)
+    for number, removed in ((1, 3), (1, 4), (3, 1), (3, 2)):
+        await cluster[number].remove(cluster.host_id(removed), force=True)
+    await asyncio.sleep(10)
+    cluster.network.heal_all()
+    await cluster.wait_until(
+        lambda: all(node.failure or "has split" in node.status().blocker for node in cluster.nodes.values())
+    )
 
 
 @in_cluster

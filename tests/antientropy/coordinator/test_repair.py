@@ -550,7 +550,6 @@ async def test_invalid_repair_requests_are_rejected() -> None:
             (RepairOptions(datacenters=("mars",)), "data center mars"),
             (RepairOptions(token_ranges=(TokenRange(2**63 + 1, 2**63 + 9),)), "holds no range"),
             (RepairOptions(token_ranges=(TokenRange(5, 9), TokenRange(9, 10))), "overlap"),
-            (RepairOptions(primary_only=True), "no primary range"),
         ):
             with pytest.raises(RepairRequestError, match=expected_error):
                 await anext(service.repair("kv", options))

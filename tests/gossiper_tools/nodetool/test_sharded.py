@@ -194,7 +194,7 @@ async def test_decommission_hands_off_first_and_reports_success_although_the_nod
 
 @pytest.mark.process
 async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be_cancelled(cluster: Cluster) -> None:
-    node, dead = await cluster.start(2, 1)
+    node, _, dead = await cluster.start(3, 1)
     endpoint = dead.gossiper.endpoint
     await cluster.stop(dead)
     command = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", get_port(node), "decommission")
@@ -208,7 +208,7 @@ async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be
         _, error = await process.communicate()
     CommandResult(process.returncode or 0, "", error.decode()).assert_error(130, "continues", "--cancel")
 
-    assert {entry["status"] for entry in (await cluster.query(node, "status"))["nodes"]} == {"UL", "DM"}
+    assert {entry["status"] for entry in (await cluster.query(node, "status"))["nodes"]} >= {"UL", "DM"}
     assert re.search(f"Mode: LEAVING\n\nHandoff +: blocked: .*{endpoint}", (await cluster.run(node, "netstats")).out)
     (await cluster.run(node, "cleanup", "--handoff-timeout", "1")).assert_error(1, "timed out")
     await wait_until(lambda: read_gauge(node, "antientropy_handoff_blocked"))
@@ -255,7 +255,7 @@ async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Pa
     await cluster.settle()
     await cluster.stop(dead)
     await wait_until(lambda: not forget_seconds or node.gossiper.member(endpoint) is None)
-    arguments = ("--tls", str(authority.issue("alice", "operator")), "removenode", host_id[:8])
+    arguments = ("--tls", str(authority.issue("alice", "operator")), "removenode", "--force", host_id[:8])
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:  # Gossip rejects the removal of a member that was alive a moment ago.
             with pytest.raises((ClusterError, LifecycleError)) as rejection:
@@ -280,6 +280,7 @@ async def test_page_shows_partitions_and_follows_a_handoff(cluster: Cluster) -> 
             expect(page.locator("#holders .detail")).to_have_text([re.compile(r"^owns \d+ \(\d+%\)$")] * 2)
             widths = page.locator("#holders rect.c").evaluate_all("all => all.map(rect => rect.width.baseVal.value)")
             assert sum(widths) == 256
+            asyncio.run_coroutine_threadsafe(cluster.start(3, 1), loop).result()
             asyncio.run_coroutine_threadsafe(cluster.stop(other), loop).result()
             with pytest.raises(ClusterError, match="timed out"):
                 asyncio.run_coroutine_threadsafe(node.decommission(timeout_seconds=0.01), loop).result()
