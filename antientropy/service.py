@@ -68,6 +68,7 @@ class RepairService:
         clock: A function that returns the current time in seconds since the epoch.
 
     Attributes:
+        config: The settings.
         metrics: The counters of this service.
         transport: The transport for calls to peers.
         throttle: The bandwidth limiter that all repairs on this node share.
@@ -109,25 +110,25 @@ class RepairService:
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        self._config = RepairConfig() if config is None else config
+        self.config: Final = RepairConfig() if config is None else config
         self._replicas = {
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
         self._membership = membership
-        self.transport: Final = GrpcTransport(self._config.credentials()) if transport is None else transport
+        self.transport: Final = GrpcTransport(self.config.credentials()) if transport is None else transport
         self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self._clock = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
         # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
         self._executor = ThreadPoolExecutor(1, "antientropy")
         self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
-        self._history = RepairHistory(self._config.data_dir)
+        self._history = RepairHistory(self.config.data_dir)
         self.metrics: Final = RepairMetrics()
-        self.throttle: Final = Throttle(self._config.bytes_per_second, metrics=self.metrics)
+        self.throttle: Final = Throttle(self.config.bytes_per_second, metrics=self.metrics)
         self.peer_service: Final = PeerService(
             self._replicas,
             membership,
-            self._config,
+            self.config,
             transport=self.transport,
             executor=self._executor,
             random=self._random,
@@ -139,7 +140,7 @@ class RepairService:
             self._replicas,
             self.peer_service,
             membership,
-            self._config,
+            self.config,
             clock=clock,
             executor=self._maintenance_executor,
             metrics=self.metrics,
@@ -367,7 +368,7 @@ class RepairService:
             keyspace=keyspace,
             options=options,
             ranges=ranges,
-            config=self._config,
+            config=self.config,
             replica=replica,
             watermarks=self.peer_service.watermarks[keyspace],
             membership=self._membership,
@@ -389,7 +390,7 @@ class RepairService:
             RepairRunningError: An overlapping repair did not finish in time.
         """
         monotonic_clock = asyncio.get_running_loop().time
-        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, self._config.lease_wait_seconds)
+        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, self.config.lease_wait_seconds)
         while overlapping_repairs := [
             repair for repair in self._repairs.values() if _overlaps(repair, keyspace, ranges)
         ]:

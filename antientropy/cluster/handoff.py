@@ -33,6 +33,7 @@ from antientropy.core.roster import (
     follow_placement,
 )
 from antientropy.core.tokens import BUCKET_LEVEL, node_span
+from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import RepairError
 from antientropy.membership import SelectedRange
 from antientropy.models import RepairOptions, RepairState, RepairUpdate
@@ -115,6 +116,7 @@ class Handoff:
         self._store = store
         self._executor = executor
         self._interval_seconds = interval_seconds
+        self._missed_purges: set[int] = set()
         self._asked_peers: set[str] = set()
         """The peers whose purge watermarks have been checked since they were last down."""
         self._owners: Sequence[Sequence[str]] = ()
@@ -209,24 +211,27 @@ class Handoff:
         return {partition: state for partition, state in transitions.items() if state not in deferred}
 
     async def _check_for_missed_purges(self) -> None:
-        """Stop serving reads from partitions that were purged without this store, such as an old backup.
+        """Stop serving, and being a source of, the partitions that were purged without this store.
 
-        That can only happen while this member is stopped or cut off, so each peer is asked once when it becomes alive.
+        That is the case for an old backup. It can only come about while this member is stopped or cut off, so each peer
+        is asked once when it becomes alive. A repair that rejects this member as stale has the same effect.
         """
-        ring = self._ring
+        ring, watermark_store = self._ring, self._service.peer_service.watermarks[self._keyspace]
+        # When tombstones are purged by age, a dead member makes all others stale, although they have missed nothing.
+        if self._service.config.purge is not PurgeMode.TIME:
+            self._missed_purges |= watermark_store.take_stale_buckets()
         self._asked_peers = set(filter(ring.is_member_alive, self._asked_peers))
         unasked_peers = ring.roster.members.keys() - self._asked_peers
-        if not (replies := await self._exchange.exchange_with(unasked_peers, with_watermarks=True)):
-            return
-        local = await in_thread(self._executor, self._service.peer_service.watermarks[self._keyspace].read)
-        missed = {
-            partition
-            for reply in replies.values()
-            for partition in reply.member.find_partitions(*HOLDING_STATES)
-            if reply.watermarks is not None and reply.watermarks.purge_watermarks[partition] > local.repaired[partition]
-        }.intersection(ring.member.find_partitions(PartitionState.COMPLETE))
-        await self._set_unchanged(self._read_change_counts(missed), PartitionState.FILLING)
-        self._asked_peers.update(replies)
+        if replies := await self._exchange.exchange_with(unasked_peers, with_watermarks=True):
+            repaired = (await in_thread(self._executor, watermark_store.read)).repaired
+            for reply in replies.values():
+                if (remote := reply.watermarks) is not None:
+                    is_missed = (repaired < remote.purge_watermarks) & (remote.purge_watermarks <= remote.repaired)
+                    self._missed_purges |= reply.member.sources.intersection(np.flatnonzero(is_missed).tolist())
+            self._asked_peers.update(replies)
+        if self._missed_purges:
+            await ring.update_member(lambda roster: roster.members[ring.host_id].without_sources(self._missed_purges))
+            self._missed_purges = set()
 
     async def _enroll(self) -> None:
         ring = self._ring

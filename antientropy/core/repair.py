@@ -23,8 +23,8 @@ that have a token to themselves. The decision depends on no clock, and does not 
   rows with equal versions and different content. If the roots still differ afterward, all searches compare digests.
 * The first search with digests that covers a token is its *baseline*. Rows are only ever replaced by newer ones, so the
   baseline is at least as new as the start of the session. Every token that differs in its baseline is *owed*.
-* A token is owed until a later search finds it equal on all replicas, or confirms that the winner that was streamed has
-  arrived. A token that several keys share is owed until all of its rows have been exchanged.
+* A token is owed until a later search finds it equal on all replicas, or confirms that a winner that was streamed after
+  its baseline has arrived. A token that several keys share is owed until all of its rows have been exchanged.
 * A difference that appears after the baseline is a concurrent write, and is not owed.
 * The session is complete if all roots are equal, or if every token has a baseline and none is owed. It is never
   complete after a replica has skipped a row.
@@ -193,6 +193,7 @@ class SessionStateMachine:
     _baseline_to: int = -1
     """The last token that has a baseline."""
     _owed_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
+    _owed_at_last_stream: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
     _last_stream: Stream | None = None
     """The last streaming step, unless some of its rows were not delivered or the session has restarted since."""
     _broken_link_count: int = 0
@@ -350,7 +351,9 @@ class SessionStateMachine:
         owed = self._owed_tokens
         owed = owed[(owed > np.uint64(complete_to)) | np.isin(owed, differing)]
         if self._last_stream is not None:
-            owed = np.setdiff1d(owed, self._last_stream.plan.find_delivered(plan, targets))
+            # A winner that was chosen before the baseline may be older than the row that is owed.
+            delivered = self._last_stream.plan.find_delivered(plan, targets)
+            owed = np.setdiff1d(owed, np.intersect1d(delivered, self._owed_at_last_stream))
         has_no_baseline = differing > np.uint64(self._baseline_to) if self._baseline_to >= 0 else slice(None)
         self._owed_tokens = np.union1d(owed, differing[has_no_baseline])
         self._baseline_to = max(self._baseline_to, complete_to)
@@ -439,7 +442,7 @@ class SessionStateMachine:
             streamed_tokens = plan.tokens[(plan.sources[number] >= 0) | (plan.sources[0] >= 0)]
             peer.streamed = None if peer.diff is None else peer.diff.difference.at(streamed_tokens)
         self._broken_link_count = len(self.broken_links)
-        self._last_stream = Stream(plan, complete_to)
+        self._last_stream, self._owed_at_last_stream = Stream(plan, complete_to), self._owed_tokens
         return self._last_stream
 
     def _count_rows(self, plan: RepairPlan) -> None:

@@ -20,8 +20,8 @@ These invariants hold:
 4. The replicas of a partition are all members whose state is not NONE. A repair is *full* if all of them participated
    and saw the same replicas.
 5. FILLING becomes COMPLETE only through a full repair that started in that state, and in which a *source* participated.
-   A source is a holder that has been COMPLETE since it enrolled. A partition without a source is *lost*, whatever rows
-   its holders have, until an operator accepts the loss.
+   A source is a holder that has been COMPLETE since it enrolled, and has missed no purge. A partition without a source
+   is *lost*, whatever rows its holders have, until an operator accepts the loss.
 6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
    owner participated and reported afterward that it is COMPLETE.
 
@@ -133,6 +133,12 @@ class Member:
         sources.update(partition for partition, state in states.items() if state == PartitionState.COMPLETE)
         return replace(self, partitions=bytes(partitions), sources=frozenset(sources))
 
+    def without_sources(self, partitions: Collection[int]) -> Member:
+        """Return a copy in which ``partitions`` are neither complete nor able to complete another member."""
+        complete = set(self.find_partitions(PartitionState.COMPLETE)).intersection(partitions)
+        member = self.with_states(dict.fromkeys(complete, PartitionState.FILLING))
+        return replace(member, sources=member.sources.difference(partitions))
+
 
 @dataclass(frozen=True)
 class Roster:
@@ -205,8 +211,13 @@ class Roster:
         return sorted(lost) if self.created_at else []
 
     def find_sole_sources(self, host_id: str) -> frozenset[int]:
-        """Return the partitions that would be lost if the member ``host_id`` were removed."""
-        others = (member.sources for member in self.members.values() if member.host_id != host_id)
+        """Return the partitions that could lose rows if the member ``host_id`` were removed."""
+        # A source that is filling again has missed writes, for example because it was restored from a backup.
+        others = (
+            member.sources.difference(member.find_partitions(PartitionState.FILLING))
+            for member in self.members.values()
+            if member.host_id != host_id
+        )
         return self.members[host_id].sources.difference(*others)
 
     def are_owners_complete(self, partition: int) -> bool:

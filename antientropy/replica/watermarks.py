@@ -48,6 +48,7 @@ class WatermarkStore:
         self._lock = threading.Lock()
         self._ledger = tombstones.RepairLedger()
         self._has_logged_unowned_rows = False
+        self._stale_buckets: set[int] = set()
 
     def read(self) -> tombstones.Watermarks:
         """Return the watermarks that are currently stored.
@@ -185,6 +186,8 @@ class WatermarkStore:
                 for rows in reader.digests([part for part, _ in unverified]):
                     is_stale |= tombstones.find_stale_buckets(rows, before.repaired, purge_watermarks)
                     if is_stale.any():
+                        # The scan stops here, but the other suspect buckets have missed the same purge.
+                        self._stale_buckets.update(np.flatnonzero(is_suspect).tolist())
                         return is_stale
             finally:
                 reader.close()
@@ -194,6 +197,18 @@ class WatermarkStore:
             needed = verified[verified[:, 2] > before.repaired[bucket_of(verified[:, 0])]]
             self._write_verified(np.concatenate([needed, added])[-_VERIFIED_RANGES_MAX:])
             return is_stale
+
+    def take_stale_buckets(self) -> set[int]:
+        """Return the buckets that have been found stale since the last call. This method does not block."""
+        buckets, self._stale_buckets = self._stale_buckets, set()
+        return buckets
+
+    def read_with_pending_purge(
+        self, local_ranges: Sequence[TokenRange], mode: tombstones.PurgeMode
+    ) -> tombstones.Watermarks:
+        """Return the watermarks as they will be once the purges that repairs have permitted have run."""
+        watermarks = self.read()
+        return watermarks.with_purge(self.get_purge_limits(local_ranges), mode)
 
     def _read_verified(self) -> NDArray[np.uint64]:
         """Return the first token, last token and version of each verified range. Shape (n, 3)."""

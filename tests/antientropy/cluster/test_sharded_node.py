@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from sharded_nodes import KEYS, ShardedCluster, in_cluster
@@ -21,6 +21,9 @@ from antientropy import (
     partition_of,
 )
 from antientropy.core.roster import PartitionState
+from antientropy.core.tombstones import Watermarks
+from antientropy.maintenance import Maintenance
+from antientropy.replica.watermarks import WatermarkStore
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError
 
 
@@ -154,13 +157,62 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
-@in_cluster
-async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_rows(cluster: ShardedCluster) -> None:
-    await cluster.grow_and_fill(3)
-    store, backup = cluster.stores[3], MemoryRowStore()
+def back_up(store: MemoryRowStore) -> MemoryRowStore:
+    backup = MemoryRowStore()
     backup.apply(store.scan())
     for name in ("host_id", "roster", "closed", "fence", "repaired"):
         backup.write_metadata(name, store.read_metadata(name) or b"")
+    return backup
+
+
+async def restore_after_two_repairs(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    backup = back_up(cluster.stores[3])
+    await cluster.write(KEYS, deleted=True)
+    for _ in range(2):
+        await asyncio.sleep(10)
+        async for _ in cluster[1].repair_service.repair("default"):
+            pass
+    await cluster.kill(3)
+    await asyncio.sleep(11)
+    cluster.stores[3] = backup
+    await cluster.start(3)
+
+
+@in_cluster
+async def test_backup_that_is_restored_just_before_a_purge_catches_up(cluster: ShardedCluster) -> None:
+    with patch.object(Maintenance, "purge", AsyncMock()):
+        await restore_after_two_repairs(cluster)
+        await cluster.wait_until(lambda: cluster.stores[3].tombstone_count == len(KEYS))
+
+
+@in_cluster
+async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) -> None:
+    await restore_after_two_repairs(cluster)
+    await cluster.wait_until(lambda: not cluster[3]._ring.member.sources)
+    await cluster.kill(1, 2)
+    await asyncio.sleep(60)
+    await cluster[3].remove(cluster.host_id(1), force=True)
+    with pytest.raises(ClusterError, match="complete copy"):
+        await cluster[3].remove(cluster.host_id(2))
+    await cluster[3].remove(cluster.host_id(2), force=True)
+    await asyncio.sleep(30)
+    with pytest.raises(ReadRejectedError):
+        await cluster[3].get(KEYS[0])
+
+
+@in_cluster
+async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: ShardedCluster) -> None:
+    with patch.object(WatermarkStore, "read_with_pending_purge", lambda *_: Watermarks()):
+        await restore_after_two_repairs(cluster)
+        await cluster.repair_all()
+    assert cluster[1].read_replicas(KEYS[0]).count(cluster.endpoint(3)) == 0
+
+
+@in_cluster
+async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_rows(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    backup = back_up(cluster.stores[3])
     await cluster.kill(1, 2)  # The backup knows none of the members that remain.
     for old, new in ((1, 4), (2, 5)):
         await asyncio.sleep(30)

@@ -147,7 +147,8 @@ class Model:
 
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PULL])
 def test_session_completes_under_writes_and_then_no_initial_row_is_missing(mode: RepairMode) -> None:
-    for seed in range(400):
+    # In history 1273, a pass without digests streams the loser of two rows with equal versions.
+    for seed in (*range(400), 1273):
         model = Model(Random(seed), mode)
         assert model.run().complete, seed
         assert not model.find_missing(), seed

@@ -119,6 +119,8 @@ def test_partition_is_lost_when_no_holder_has_been_complete() -> None:
     assert roster(member("a"), created_at=0).find_lost_partitions() == []
     assert roster(source, member("b", FILLING)).find_sole_sources("a") == {0}
     assert not roster(source, member("b", COMPLETE)).find_sole_sources("a")
+    assert roster(source, member("b", COMPLETE).with_states({0: FILLING})).find_sole_sources("a") == {0}
+    assert source.with_states({1: COMPLETE}).without_sources({1, 2}) == source.with_states({1: FILLING})
 
 
 def test_completion_needs_a_participant_that_was_a_source_throughout() -> None:
