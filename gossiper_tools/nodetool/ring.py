@@ -66,8 +66,9 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
         return [*warnings, to_single_line(view.handoff.blocker)]
     if lost := [entry.partition for entry in view.partitions if entry.lost]:
         warnings.append(
-            f"LOST: no replica is left of {format_count(len(lost), 'partition')} ({format_partition_numbers(lost)}); "
-            "restore a store that has them, or accept the loss with 'nodetool recreate'"
+            f"LOST: no complete replica is left of {format_count(len(lost), 'partition')} "
+            f"({format_partition_numbers(lost)}); restore a store that has them, or accept the loss with "
+            "'nodetool recreate'"
         )
     unreadable_count = sum(
         not entry.lost and not any(replica.alive and _is_complete(replica) for replica in entry.replicas)

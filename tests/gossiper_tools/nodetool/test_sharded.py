@@ -236,7 +236,7 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
         "host_id": host_id,
     }
 
-    assert f"LOST: no replica is left of {lost_count} partitions" in (await cluster.run(node, "status")).out
+    assert f"LOST: no complete replica is left of {lost_count} partitions" in (await cluster.run(node, "status")).out
     await wait_until(lambda: read_gauge(node, "antientropy_partitions_lost") == lost_count)
     rules = yaml.safe_load((Path(__file__).parents[3] / "docs/monitoring/alerts.yml").read_text())
     (group,) = (group for group in rules["groups"] if group["name"] == "sharding")
