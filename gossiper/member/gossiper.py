@@ -214,9 +214,11 @@ class AsyncGossiper(GossiperBase):
             values: The keys and values to add.
 
         Raises:
+            TypeError: A key or a value is not a string.
             ConfigError: A key or a value is invalid.
             LifecycleError: The gossiper has already been started. Use :meth:`publish` instead.
         """
+        arguments.check_values(values)
         if self._has_been_started:
             raise LifecycleError("cannot add initial metadata to a gossiper that has been started; use publish()")
         metadata = {**dict(self.config.metadata), **values}

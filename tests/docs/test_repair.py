@@ -102,4 +102,4 @@ async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.Captu
         status = await asyncio.to_thread(nodetool, ["-p", port, "repair"])
         await server.stop(None)
     assert status == 0
-    assert "replication factor is 1" in capsys.readouterr().out.lower()
+    assert "the only replica" in capsys.readouterr().out.lower()

@@ -54,7 +54,7 @@ class FakeServicer:
         return repair_pb2.PushResponse()
 
     # The generated registration function requires every method of the service.
-    Locate = Measure = Recall = Send = Heartbeat = Close = Compare
+    Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
 class Harness:

@@ -45,7 +45,7 @@ KINDS = {
     **dict.fromkeys(("name", "role"), NAME),
     **dict.fromkeys(("serving", "alive", "force", "cut"), FLAG),
     **dict.fromkeys(("timeout_seconds", "within_seconds", "interval_seconds"), SECONDS),
-    **dict.fromkeys(("function", "callback"), FUNCTION),
+    **dict.fromkeys(("function", "callback", "register"), FUNCTION),
     "ttl_seconds": Kind(1, NOT_NUMBERS, (math.nan, 0, -1, math.inf, 10**400)),
     "reason": Kind("x", NOT_TEXT),
     "host_id": Kind("x", NOT_TEXT, (SURROGATE, "")),
