@@ -483,7 +483,7 @@ SHARDED_BUGS = (
     ),
     PlantedBug(
         "the store of a removed member is not accepted again",
-        34,
+        38,
         "removed_member_accepted",
         SourcePatch(roster.Roster, "is_removed", ("member.joined", "member.generation")),
         SourcePatch(roster.Roster, "merge", ("member.joined", "member.generation")),
