@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from antientropy.core.placement import PARTITIONS
+from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
 from antientropy.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
@@ -101,7 +101,7 @@ def test_placement_follows_racks_and_placement_keys() -> None:
     before = roster(*(member(name) for name in "abcde"))
     after = roster(*(member(name) for name in "abcd"), member("z", placement_key="e"))
     assert ["z" in owners for owners in after.owners] == ["e" in owners for owners in before.owners]
-    assert {owner for owners in after.owners for owner in owners} == set("abcdz")
+    assert before.owners == assign_owners(frozenset(Candidate(name, name, ("", "")) for name in "abcde"), 3)
 
 
 def test_node_at_the_address_of_a_dead_member_does_not_stand_in_for_it() -> None:

@@ -332,3 +332,38 @@ def test_confirmation_closes_the_snapshot_that_it_reads(
     watermarks.join(1, [FULL], 100)
     confirm(watermarks, 1, local_ranges=[TokenRange(1, FULL.last)])
     reader.close.assert_called_once()
+
+
+def test_enrolled_buckets_inherit_the_highest_watermarks_of_their_sponsors(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    def make(fence: int, repaired: int, purged: int) -> tombstones.Watermarks:
+        return tombstones.Watermarks(*map(tombstones.uniform_versions, (fence, repaired, purged)))
+
+    watermarks.join(1, [FULL], 80)
+    confirm(watermarks, 1, purged_below=5)
+    enrolled = tombstones.overlapping_buckets(bucket_range(ROW_BUCKET, ROW_BUCKET))
+    watermarks.inherit([make(90, 20, 10), make(70, 30, 0)], enrolled)
+    assert (read_bucket(store, ROW_BUCKET), read_bucket(store, ROW_BUCKET + 1)) == ((90, 30, 10), (80, 80, 5))
+    watermarks.inherit([make(0, 0, 0)], enrolled)
+    assert read_bucket(store, ROW_BUCKET) == (10, 10, 10), "a purge is never forgotten"
+
+
+def test_enrollment_discards_what_was_verified_in_an_earlier_tenure(
+    store: MemoryRowStore, watermarks: WatermarkStore
+) -> None:
+    purged = tombstones.uniform_versions(ROW.version + 1)
+    row_range = bucket_range(ROW_BUCKET, ROW_BUCKET)
+    assert not watermarks.find_stale_buckets(row_range, purged).any()
+    watermarks.inherit([tombstones.Watermarks()], tombstones.overlapping_buckets(row_range))
+    store.apply([ROW], from_repair=True)
+    assert watermarks.find_stale_buckets(row_range, purged).any()
+    assert (watermarks.take_stale_buckets(), watermarks.take_stale_buckets()) == ({ROW_BUCKET}, set())
+
+
+def test_pending_purge_is_reported_before_it_has_run(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.join(1, [FULL], 80)
+    watermarks.confirm(1, [tombstones.Confirmation(FULL, 40, tombstones.zero_versions())], [FULL])
+    for mode, expected in ((tombstones.PurgeMode.REPAIR, 40), (tombstones.PurgeMode.NEVER, 0)):
+        assert set(watermarks.read_with_pending_purge([FULL], mode).purge_watermarks.tolist()) == {expected}
+    assert read_bucket(store) == (80, 80, 0)
