@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Final
 
 import numpy as np
@@ -40,8 +41,8 @@ class ValidatedRange:
     selection: SelectedRange
     includes_all_replicas: bool
     """Whether every replica was asked to join the repair, so that the range can be confirmed if none of them fails."""
-    purge_version: int = 0
-    """The lowest repaired watermark of all replicas."""
+    repaired_versions: list[int] = field(default_factory=list)
+    """The lowest repaired watermark in the range of this node, and of each peer that participates."""
     purge_watermarks: tombstones.Versions = field(default_factory=tombstones.zero_versions)
     """The highest purge watermarks of all replicas, with 0 outside the range. Shape (256,)."""
     is_equal: bool = True
@@ -49,6 +50,16 @@ class ValidatedRange:
     """The peers that participate."""
     objections: dict[str, str] = field(default_factory=dict)
     """The reason of each peer that does not participate in this range."""
+
+    @property
+    def purge_version(self) -> int:
+        """The repaired watermark that every replica has recorded."""
+        return min(self.repaired_versions)
+
+    @property
+    def majority_version(self) -> int:
+        """The repaired watermark that a majority of the replicas has recorded."""
+        return median_low(self.repaired_versions)
 
 
 class BatchClient:
@@ -88,7 +99,7 @@ class BatchClient:
         entries: dict[ValidatedRange, pb.ValidateRequest.Range] = {}
         for result, token_range, root in zip(results, ranges, roots, strict=True):
             buckets = tombstones.overlapping_buckets(token_range)
-            result.purge_version = int(watermarks.repaired[buckets].min())
+            result.repaired_versions.append(int(watermarks.repaired[buckets].min()))
             result.purge_watermarks = np.where(buckets, purge_watermarks, np.uint64(0))
             result.is_equal = not context.leases.is_leased(context.keyspace, token_range)
             entries[result] = _encode_entry(result, root)
@@ -209,7 +220,7 @@ def _record_response(
             result.objections[endpoint] = _OBJECTIONS[outcome]
             continue
         result.peers.append(endpoint)
-        result.purge_version = min(result.purge_version, repaired_version)
+        result.repaired_versions.append(repaired_version)
         # A purge that this node has not been repaired for means that one side is stale or faulty. A session decides.
         if outcome == pb.ValidateResponse.OUTCOME_EQUAL and bool((purge_watermarks <= repaired).all()):
             result.purge_watermarks = tombstones.merge_versions(result.purge_watermarks, purge_watermarks)

@@ -239,7 +239,14 @@ class RepairCoordinator:
         if not peers:
             return
         fraction_span = self._finished_count / len(context.ranges), (self._finished_count + 1) / len(context.ranges)
-        session = RepairSession(context, self.progress, selection.token_range, peers, fraction_span=fraction_span)
+        session = RepairSession(
+            context,
+            self.progress,
+            selection.token_range,
+            peers,
+            fraction_span=fraction_span,
+            majority_version=result.majority_version,
+        )
         try:
             outcome = await session.run()
         except (StaleReplicaError, StoreCorruptError) as error:

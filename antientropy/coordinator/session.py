@@ -97,6 +97,7 @@ class RepairSession:
         token_range: The range to repair.
         peers: The endpoints of the participating peers.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
+        majority_version: The repaired watermark that a majority of the replicas has reported.
     """
 
     def __init__(
@@ -107,12 +108,14 @@ class RepairSession:
         peers: Iterable[str],
         *,
         fraction_span: tuple[float, float],
+        majority_version: int = 0,
     ) -> None:
         config = context.config
         self._context = context
         self._progress = progress
         self._range = token_range
         self._fraction_span = fraction_span
+        self._majority_version = majority_version
         self._session_id = new_session_id(context.clock(), context.random)
         self._clients = {
             endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
@@ -324,7 +327,9 @@ class RepairSession:
         }
         if not higher_watermarks:
             return False
-        repaired_watermarks = (await self._context.run_in_thread(self._context.watermarks.read)).repaired
+        # This node may be the one that is behind. Replicas without tombstones record no purge, but did get repaired.
+        local_repaired = (await self._context.run_in_thread(self._context.watermarks.read)).repaired
+        repaired_watermarks = np.maximum(local_repaired, np.uint64(self._majority_version))
         suspect_peers = [
             endpoint
             for endpoint, purge_watermarks in higher_watermarks.items()

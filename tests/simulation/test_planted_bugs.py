@@ -18,6 +18,7 @@ from antientropy.cluster import ring
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff
 from antientropy.coordinator.coordinator import RepairCoordinator
+from antientropy.coordinator.session import RepairSession
 from antientropy.core import roster, tombstones
 from antientropy.core.rows import Row
 from antientropy.maintenance import Maintenance
@@ -487,6 +488,12 @@ SHARDED_BUGS = (
         "removed_member_accepted",
         SourcePatch(roster.Roster, "is_removed", ("member.joined", "member.generation")),
         SourcePatch(roster.Roster, "merge", ("member.joined", "member.generation")),
+    ),
+    PlantedBug(
+        "a node that is behind believes a purge for which a majority was repaired",
+        777,
+        "handoff_stuck",
+        SourcePatch(RepairSession, "_adopt_peer_watermarks", ("self._majority_version", "0")),
     ),
     PlantedBug(
         "a released partition is dropped",

@@ -220,7 +220,11 @@ class Oracle:
                 if previous_states[partition] != disk.states[partition]:
                     self._record_transition(disk, roster, partition, previous_states[partition])
         for removed in disk.removed_disks:
-            if removed is not disk and any(removed.states) and removed.entry in disk.roster.members:
+            # A store that has handed everything off may join again, as a new member.
+            is_same_member = removed.entry is not None and removed.entry.joined <= disk.roster.removed.get(
+                removed.host_id, 0
+            )
+            if removed is not disk and is_same_member and any(removed.states) and removed.entry in disk.roster.members:
                 self._fail("removed_member_accepted", f"{disk.name} has accepted {removed.name} again")
         for stranger in self.disks:
             if stranger.is_unknown and self._is_known(stranger):

@@ -145,7 +145,11 @@ class ShardedWorld(World):
 
     def _retire(self, machine: ShardedMachine) -> None:
         disk = machine.disk
-        has_left = disk.entry is not None and disk.entry.is_leaving and not any(disk.states)
+        # A backup can be restored after the node has left with a later store.
+        has_left = any(
+            other.host_id == disk.host_id and other.entry and other.entry.is_leaving and not any(other.states)
+            for other in (disk, *self.oracle.disks)
+        )
         if not (has_left or disk.is_lost or disk.host_id in self.oracle.removable):
             self.report(Violation("unexpected_stop", f"{disk.name} cannot run, although it was not removed"))
         self.oracle.lose(disk)
