@@ -427,8 +427,8 @@ SHARDED_BUGS = (
     ),
     PlantedBug(
         "a new owner inherits the watermarks",
-        236,
-        "handoff_stuck",
+        3,
+        "healthy_replica_stale",
         SourcePatch(tombstones.Watermarks, "with_inherited", ("return Watermarks(", "return self or Watermarks(")),
     ),
     PlantedBug(
