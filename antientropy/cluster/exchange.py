@@ -254,6 +254,8 @@ class RosterExchange:
         A node that has lost its store and cannot reach the others must not answer reads from an empty cluster.
         """
         ring, gossiper = self._ring, self._gossiper
+        if ring.member.is_leaving:
+            return "this node is leaving"
         if len(roster.staying_members) < roster.replication_factor:
             return f"waiting for {roster.replication_factor} nodes to join, of which {len(roster.staying_members)} have"
         for view in gossiper.members():
@@ -265,7 +267,7 @@ class RosterExchange:
                 return f"waiting for {view.endpoint}" + ("" if view.alive else ", which is down; start it or remove it")
         if down := [member.endpoint for member in roster.members.values() if not ring.is_member_alive(member.host_id)]:
             return f"waiting for {min(down)}, which is down; start it or remove it"
-        if (founder := min(roster.members)) != ring.host_id:
+        if (founder := min(member.host_id for member in roster.staying_members)) != ring.host_id:
             return f"waiting for {roster.endpoints[founder]} to create it"
         return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
 

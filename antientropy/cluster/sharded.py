@@ -225,7 +225,8 @@ class ShardedNode(ReplicaNode):
             if not (self._ring.member.is_leaving and self._handoff.status().is_idle):
                 return
             # Otherwise a peer that misses the gossip would wait for this member for ever.
-            if self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members):
+            is_known = self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members)
+            if is_known and self._handoff.status().is_idle:
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.

@@ -43,6 +43,17 @@ async def test_cluster_is_created_when_enough_nodes_have_joined(cluster: Sharded
 
 
 @in_cluster
+async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 2
+    await cluster.start(1)
+    with patch.object(cluster[1].gossiper, "leave", AsyncMock(side_effect=LifecycleError("not yet"))):
+        await cluster[1]._set_leaving(is_leaving=True)
+        await cluster.start(2, 3)
+        await cluster[2].wait_ready(timeout_seconds=30)
+        assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"
+
+
+@in_cluster
 async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.start(4, 5, 6)
