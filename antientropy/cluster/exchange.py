@@ -267,7 +267,9 @@ class RosterExchange:
                 return f"waiting for {view.endpoint}" + ("" if view.alive else ", which is down; start it or remove it")
         if down := [member.endpoint for member in roster.members.values() if not ring.is_member_alive(member.host_id)]:
             return f"waiting for {min(down)}, which is down; start it or remove it"
-        if (founder := min(member.host_id for member in roster.staying_members)) != ring.host_id:
+        # A replacement never creates the cluster, so the others must not wait for it to do so.
+        founder = min(roster.staying_members, key=lambda member: (bool(member.placement_key), member.host_id)).host_id
+        if founder != ring.host_id:
             return f"waiting for {roster.endpoints[founder]} to create it"
         return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
 

@@ -54,6 +54,17 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
 
 
 @in_cluster
+async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: ShardedCluster) -> None:
+    await cluster.start(2, 5)
+    await asyncio.sleep(5)
+    await cluster.kill(5)
+    await asyncio.sleep(30)
+    await cluster.start(1, replace=cluster.host_id(5))
+    await cluster.start(3)
+    await cluster.settle()
+
+
+@in_cluster
 async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.start(4, 5, 6)
