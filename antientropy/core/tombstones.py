@@ -76,11 +76,11 @@ Failure scenarios
   that the store rejected.
 * A replica is down or partitioned. No session is complete, so repair-based purging stops. With time-based purging, the
   replica is stale when it returns, and is rejected.
-* A replica is restored from a backup. Its watermarks are as old as its rows, so it is stale if anything has been purged
-  since.
+* A replica is restored from a backup. Its watermarks are as old as its rows, so it is stale if it has a row below
+  a purge that it has missed.
 * A replica gives up a range, keeps its rows, and later replicates the range again. A bucket never counts as repaired
-  while it has rows that the node does not replicate, so the replica is stale if anything has been purged since.
-* An existing store has rows but no watermarks. It counts as never repaired, so it is stale once any replica has purged.
+  while it has rows that the node does not replicate, so the replica is stale if they are below a later purge.
+* An existing store has rows but no watermarks. It counts as never repaired, so its rows below any purge make it stale.
 * A store is created empty. It records its creation time as its write fence, so that old rows cannot arrive late. It
   counts as never repaired, so it becomes stale itself if a stale replica fills it.
 * A node crashes during a purge. The purge watermark was recorded before any tombstone was removed.
