@@ -54,8 +54,6 @@ UPDATES_QUEUED_MAX: Final = 256
 PENDING_CHANGES_MAX: Final = 1_024
 #: The maximum size of a metadata value. It leaves room for a list of replicas for each of 256 buckets.
 METADATA_BYTES_MAX: Final = 1024 * 1024
-#: The maximum number of ranges whose roots a replica computes in one call. A node with 256 tokens has about 770.
-RANGES_PER_ROOTS_MAX: Final = 4_096
 #: The maximum size of a metadata name, encoded as UTF-8.
 METADATA_NAME_BYTES_MAX: Final = 64
 #: The maximum number of concurrent LMDB read transactions. Each worker thread and each snapshot uses a 64-byte slot.

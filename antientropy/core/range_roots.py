@@ -31,10 +31,10 @@ from antientropy.core.tokens import (
     nodes_for_tokens,
 )
 from antientropy.core.tombstones import find_expired
-from antientropy.limits import RANGES_PER_ROOTS_MAX, VERSION_MAX
+from antientropy.limits import RANGES_PER_REPAIR_MAX, VERSION_MAX
 
 #: The maximum number of remembered prefixes (512 KiB), which is enough for both ends of the ranges of two full calls.
-BOUNDARIES_MAX: Final = 4 * RANGES_PER_ROOTS_MAX
+BOUNDARIES_MAX: Final = 4 * RANGES_PER_REPAIR_MAX
 
 Tokens = NDArray[np.uint64]
 
@@ -94,8 +94,8 @@ class RootsQuery:
     """
 
     def __init__(self, ranges: Sequence[TokenRange], purge_watermarks: NDArray[np.uint64] | None) -> None:
-        if len(ranges) > RANGES_PER_ROOTS_MAX:
-            raise ValueError(f"too many ranges: expected at most {RANGES_PER_ROOTS_MAX}, got {len(ranges)}")
+        if len(ranges) > RANGES_PER_REPAIR_MAX:
+            raise ValueError(f"too many ranges: expected at most {RANGES_PER_REPAIR_MAX}, got {len(ranges)}")
         for previous, following in pairwise(ranges):
             if previous.last >= following.first:
                 raise ValueError(f"ranges must be ascending and disjoint, got {previous} before {following}")

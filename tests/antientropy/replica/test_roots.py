@@ -15,7 +15,7 @@ from antientropy import LmdbRowStore, MemoryRowStore, Replica, Row, RowDigests, 
 from antientropy.core import hashing, range_roots
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TOKEN_MAX, node_range
-from antientropy.limits import RANGES_PER_ROOTS_MAX
+from antientropy.limits import RANGES_PER_REPAIR_MAX
 from antientropy.stores.memory import MemoryReader
 
 BUCKET_RANGES = [node_range(2, bucket) for bucket in range(256)]
@@ -134,4 +134,4 @@ def test_invalid_ranges_are_rejected() -> None:
         with pytest.raises(ValueError, match="disjoint"):
             replica.roots([TokenRange(0, 5), TokenRange(5, 6)])
         with pytest.raises(ValueError, match="too many"):
-            replica.roots(split_ring(range(RANGES_PER_ROOTS_MAX + 1)))
+            replica.roots(split_ring(range(RANGES_PER_REPAIR_MAX + 1)))
