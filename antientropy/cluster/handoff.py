@@ -83,7 +83,7 @@ class HandoffStatus:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the member holds exactly the partitions that it owns, and all of them are complete."""
+        """True if the member holds exactly the partitions that it owns, and all of them are complete."""
         return not (self.incoming or self.outgoing)
 
 

@@ -152,7 +152,7 @@ class Ring:
 
     @property
     def is_removed(self) -> bool:
-        """Whether this member has been removed from the cluster."""
+        """True if this member has been removed from the cluster."""
         return bool(self.host_id) and self.roster.is_removed(self.member)
 
     def is_member_alive(self, host_id: str) -> bool:

@@ -40,7 +40,7 @@ class ValidatedRange:
 
     selection: SelectedRange
     includes_all_replicas: bool
-    """Whether every replica was asked to join the repair, so that the range can be confirmed if none of them fails."""
+    """True if every replica was asked to join the repair, so that the range can be confirmed if none of them fails."""
     repaired_versions: list[int] = field(default_factory=list)
     """The lowest repaired watermark in the range of this node, and of each peer that participates."""
     purge_watermarks: tombstones.Versions = field(default_factory=tombstones.zero_versions)

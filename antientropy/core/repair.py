@@ -109,7 +109,7 @@ class Finish:
     remaining: RepairPlan | None = None
     """The rows that still differ, or None. Outside a preview, these are usually recent writes."""
     complete: bool = True
-    """Whether every participant has, for every key, a row at least as new as any participant had at the start.
+    """True if every participant has, for every key, a row at least as new as any participant had at the start.
 
     In a preview, it means that the whole range was searched and that no row would be skipped.
     """
@@ -140,7 +140,7 @@ class DiffResult:
     complete_to: int = TOKEN_MAX
     """The last token up to which the difference is complete."""
     with_digests: bool = False
-    """Whether digests were compared everywhere, so that the difference includes all conflicts."""
+    """True if digests were compared everywhere, so that the difference includes all conflicts."""
     has_inconsistent_hashes: bool = False
     """Whether the roots differ although all rows are equal."""
 
@@ -189,7 +189,7 @@ class SessionStateMachine:
     _counted_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))
     """The tokens that the previous pass counted, so that a row that is found again is not counted twice."""
     _needs_digests: bool = False
-    """Whether the cheap passes are over, so that every search compares digests."""
+    """True if the cheap passes are over, so that every search compares digests."""
     _baseline_to: int = -1
     """The last token that has a baseline."""
     _owed_tokens: NDArray[np.uint64] = field(default_factory=lambda: np.empty(0, np.uint64))

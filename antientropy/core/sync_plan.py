@@ -179,7 +179,7 @@ class Transfer:
     target: int
     tokens: NDArray[np.uint64]
     is_relay: bool = False
-    """Whether the coordinator forwards rows that it receives in the same pass. Relays run after all other transfers."""
+    """True if the coordinator forwards rows that it receives in the same pass. Relays run after all other transfers."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

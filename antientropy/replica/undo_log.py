@@ -39,7 +39,7 @@ class UndoLog:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the log has stopped recording changes."""
+        """True if the log has stopped recording changes."""
         return bool(self._closed_reason)
 
     def record(self, changes: Changes) -> None:

@@ -122,7 +122,7 @@ class PeerClient:
         self.request_count = 0
         """The number of requests sent to this peer. They are sequential, so this is also the number of round trips."""
         self.is_unresponsive = False
-        """Whether a call has been given up because the peer could not be reached or did not respond."""
+        """True if a call has been given up because the peer could not be reached or did not respond."""
         self._connection = connection
         self._keyspace = keyspace
         self._range = token_range

@@ -489,7 +489,7 @@ class CompareResult:
     """The result of comparing the coordinator's root with a peer's."""
 
     equal: bool
-    """Whether the roots are equal."""
+    """True if the roots are equal."""
     root_count: int
     """The number of rows that the peer has in the range."""
     purge_watermarks: NDArray[np.uint64]

@@ -60,7 +60,7 @@ class RowHeader(NamedTuple):
 
     @property
     def deleted(self) -> bool:
-        """Whether the row is a tombstone, which is the first bit of its digest."""
+        """True if the row is a tombstone, which is the first bit of its digest."""
         return self.digest[0] >= 0x80
 
 
@@ -159,7 +159,7 @@ class BaseRowStore(ABC, Generic[Transaction, Reader]):
     _rows_per_slice: ClassVar[int] = ROWS_PER_SLICE
     """The maximum number of rows that one transaction purges or drops."""
     _slices_repair_writes: ClassVar[bool] = True
-    """Whether repair rows are written in transactions of a few milliseconds, so that other writes can interleave."""
+    """True if repair rows are written in transactions of a few milliseconds, so that other writes can interleave."""
 
     def __init__(self, *, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
         if not 0 <= value_bytes_max <= VALUE_BYTES_CEILING:

@@ -40,7 +40,7 @@ class Options:
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
     sharded: bool = False
-    """Whether to run sharded nodes through changes of topology."""
+    """If True, the simulation runs sharded nodes through changes of topology."""
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False

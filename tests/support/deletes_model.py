@@ -57,7 +57,7 @@ class Replica:
     """The purge watermarks against which the rows on this disk have passed the stale check."""
     alive: bool = True
     was_away: bool = False
-    """Whether this disk has left the replica set or comes from a backup. Only the invariant checks use it."""
+    """True if this disk has left the replica set or comes from a backup. Only the invariant checks use it."""
     ledger: RepairLedger = field(default_factory=RepairLedger)
     session: int = 0
     """The number of the open session, or 0 if there is none."""

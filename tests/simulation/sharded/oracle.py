@@ -64,11 +64,11 @@ class Disk:
     """The addresses at which nodes have run with this store."""
     states: bytes = bytes(PARTITIONS)
     is_lost: bool = False
-    """Whether the store was wiped, overwritten or removed from the cluster. A removed one may still be in use."""
+    """True if the store was wiped, overwritten or removed from the cluster. A removed one may still be in use."""
     may_be_stale: bool = False
-    """Whether the store comes from a backup or from a second cluster."""
+    """True if the store comes from a backup or from a second cluster."""
     is_unknown: bool = False
-    """Whether such a store has yet to announce its partitions to all members."""
+    """True if such a store has yet to announce its partitions to all members."""
     is_stale: bool = False
     received: dict[bytes, int] = field(default_factory=dict)
     """The highest version that the store has ever had for each key."""
@@ -85,7 +85,7 @@ class Disk:
 
     @property
     def is_trusted(self) -> bool:
-        """Whether the cluster is responsible for the rows in this store."""
+        """True if the cluster is responsible for the rows in this store."""
         return not (self.is_lost or self.is_unknown)
 
     def is_holding(self, partition: int) -> bool:
