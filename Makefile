@@ -1,6 +1,6 @@
 # Every target sets up its own prerequisites in .venv. None requires root or writes outside this directory.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo docs test soak mutate bench check format generate setup setup-dev clean
+.PHONY: help cluster demo docs test soak mutate guards bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
@@ -26,6 +26,9 @@ soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hour
 
 mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
+
+guards: setup-dev  ## Remove each guard that SECURITY.md lists and check that its test fails: ARGS=--help (20 min)
+	@$(PYTHON_IN_VENV) -m scripts.guards $(ARGS)
 
 bench: setup-dev  ## Run the benchmarks (90 min): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
