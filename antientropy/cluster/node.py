@@ -34,7 +34,7 @@ from peerkit.logs import get_logger
 from peerkit.rpc.admission import OnMalformed
 from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
-from peerkit.tls.credentials import OPERATOR
+from peerkit.tls.identity import OPERATOR
 
 logger = get_logger(__name__)
 

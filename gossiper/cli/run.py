@@ -22,7 +22,7 @@ from peerkit.cli import format_json_line
 from peerkit.logs import format_rfc3339, get_logger
 from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
-from peerkit.tls.credentials import OPERATOR
+from peerkit.tls.identity import OPERATOR
 
 #: The maximum number of concurrent admin RPCs.
 ADMIN_CALLS_MAX: Final = 16

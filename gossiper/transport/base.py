@@ -23,7 +23,7 @@ from gossiper.wire import codec
 from peerkit.logs import LogLimiter, get_logger
 
 if TYPE_CHECKING:  # The in-memory transport must not import gRPC.
-    from peerkit.tls.credentials import Identity
+    from peerkit.tls.identity import Identity
 
 logger = get_logger(__name__)
 

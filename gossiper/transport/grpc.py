@@ -39,7 +39,8 @@ from peerkit.rpc.channels import (
     open_channel,
     stop_server,
 )
-from peerkit.tls.credentials import NODE, Identity, Tls, get_caller_identity
+from peerkit.tls.credentials import Tls, get_caller_identity
+from peerkit.tls.identity import NODE, Identity
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512

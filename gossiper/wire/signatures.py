@@ -12,8 +12,10 @@ from dataclasses import replace
 from gossiper.core.application_states import PROOF_KEYS, ApplicationState
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.messages import EndpointState, VersionedValue
-from peerkit.tls.credentials import NODE, Tls
-from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_order, verify_signature
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import NODE
+from peerkit.tls.orders import verify_order
+from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_signature
 
 
 class StateSignatures:
@@ -28,7 +30,7 @@ class StateSignatures:
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        verify_signature(tls, *sign(tls, b""), b"")
+        verify_signature(tls, "state", *sign(tls, "state", b""), b"")
 
     @property
     def certificate(self) -> str:
@@ -37,7 +39,7 @@ class StateSignatures:
 
     def sign(self, full_state: EndpointState) -> EndpointState:
         """Return a signed copy of ``full_state``, updating its certificate if necessary."""
-        certificate, signature = sign(self._tls, _serialize_for_signing(full_state))
+        certificate, signature = sign(self._tls, "state", _serialize_for_signing(full_state))
         values, version = dict(full_state.values), full_state.states_version
         if full_state.get(ApplicationState.CERTIFICATE) != certificate:
             values[ApplicationState.CERTIFICATE] = VersionedValue(version, certificate)
@@ -53,6 +55,7 @@ class StateSignatures:
         try:
             signer = verify_signature(
                 self._tls,
+                "state",
                 values.get("CERTIFICATE", ""),
                 values.get("SIGNATURE", ""),
                 _serialize_for_signing(full_state),
@@ -62,8 +65,8 @@ class StateSignatures:
             if removed_by is None:
                 is_own_host = parse_endpoint(full_state.endpoint)[0] in signer.hosts
                 return "" if is_own_host else f"the certificate of {signer} is not valid for {full_state.endpoint}"
-            order, generation_max = verify_order(self._tls, values.get("ORDER", ""))
-            action, _, subject = order.partition(" ")
+            order, _ = verify_order(self._tls, values.get("ORDER", ""))
+            action, subject, generation_max = order.action, order.target, order.generation
             if action == "assassinate":
                 is_target = canonical_endpoint(subject) == full_state.endpoint
             else:

@@ -23,7 +23,7 @@ from gossiper_tools.kvstore.peers import ReplicaService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.rpc.admission import OnMalformed
 from peerkit.rpc.channels import CONNECTION_AGE_OPTIONS, ListenError, listen, new_server, stop_server
-from peerkit.tls.credentials import CLIENT, OPERATOR
+from peerkit.tls.identity import CLIENT, OPERATOR
 
 #: A function that adds a service to a gRPC server, typically by calling the generated ``add_...Servicer_to_server``.
 ServiceRegistrar = Callable[[grpc.aio.Server], None]

@@ -108,9 +108,11 @@ class NodeClient:
         if self._tls is None:
             return ""
         try:
-            from peerkit.tls.signatures import sign_order  # noqa: PLC0415 - requires an optional dependency
+            from peerkit.tls.orders import Order, sign_order  # noqa: PLC0415 - requires an optional dependency
 
-            return sign_order(Tls(self._tls), command, int(time.time()) + SIGNATURE_LIFETIME_SECONDS)
+            return sign_order(
+                Tls(self._tls), Order(*command.split(), *[int(time.time()) + SIGNATURE_LIFETIME_SECONDS] * 2)
+            )
         except (TlsError, ModuleNotFoundError) as error:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
 

@@ -29,7 +29,8 @@ from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.safe_parse import get_request_parser
-from peerkit.tls.credentials import format_identity_uri, get_caller_identity
+from peerkit.tls.credentials import get_caller_identity
+from peerkit.tls.identity import format_identity_uri
 
 #: The maximum number of concurrent reads per method. Small requests are already buffered, so they rarely wait.
 READS_MAX: Final = 4

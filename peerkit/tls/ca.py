@@ -24,16 +24,8 @@ except ModuleNotFoundError as error:
         "issuing certificates requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
     ) from None
 
-from peerkit.tls.credentials import (
-    CA_FILE,
-    CERTIFICATE_FILE,
-    KEY_FILE,
-    NODE,
-    Identity,
-    TlsError,
-    format_identity_uri,
-    parse_identity,
-)
+from peerkit.tls.credentials import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError
+from peerkit.tls.identity import NODE, Identity, format_identity_uri, read_identity
 
 CA_KEY_FILE: Final = "ca.key"
 CA_VALIDITY_DAYS: Final = 3650
@@ -133,7 +125,7 @@ def issue_certificate(
     )
     pem = certificate.public_bytes(serialization.Encoding.PEM)
     _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, CA_FILE: ca_bundle})
-    return Identity(cluster, role, name, tuple(hosts))
+    return cast("Identity", read_identity(certificate.public_bytes(serialization.Encoding.DER)))
 
 
 def _make_builder(
@@ -176,10 +168,7 @@ def _read_identity(path: Path) -> Identity | None:
     """Return the identity in a certificate file, or None if the file is missing or contains no identity."""
     if not path.exists():
         return None
-    names = x509.load_pem_x509_certificate(path.read_bytes()).extensions.get_extension_for_class(
-        x509.SubjectAlternativeName
-    )
-    return parse_identity(tuple(names.value.get_values_for_type(x509.UniformResourceIdentifier)))
+    return read_identity(x509.load_pem_x509_certificate(path.read_bytes()).public_bytes(serialization.Encoding.DER))
 
 
 def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -14,18 +14,16 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 # isort: split
 
 import asyncio
-import ipaddress
 import logging
 import math
 import socket
 import ssl
 import threading
 import time
-import urllib.parse
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -33,12 +31,9 @@ import grpc
 
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.tls.identity import Identity, read_identity
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
-
-NODE: Final = "node"
-CLIENT: Final = "client"
-OPERATOR: Final = "operator"
 
 #: The remaining validity below which a certificate triggers a daily warning.
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
@@ -63,48 +58,10 @@ class TlsError(Exception):
     """The TLS files are missing or invalid. The message states the cause and how to fix it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """The identity of a certificate's holder."""
-
-    cluster: str
-    role: str
-    """The holder's role: ``node``, ``client`` or ``operator``."""
-    name: str
-    """The holder's name. For a node, this is its host id."""
-    hosts: tuple[str, ...]
-    """The node's host names and IP addresses, in canonical form."""
-
-    def __str__(self) -> str:
-        return format_identity_uri(self.cluster, self.role, self.name)
-
-
-def format_identity_uri(*parts: str) -> str:
-    """Return the SPIFFE URI for a cluster, optionally followed by a role and a name."""
-    return "spiffe://" + "/".join(urllib.parse.quote(part, safe="") for part in parts)
-
-
-@lru_cache(maxsize=4096)
-def parse_identity(names: tuple[str, ...]) -> Identity | None:
-    """Return the identity in a certificate's subject alternative names, or None if they contain no valid one."""
-    uris = [name for name in names if name.startswith("spiffe://")]
-    parts = uris[0].removeprefix("spiffe://").split("/") if len(uris) == 1 else []
-    if len(parts) != 3:
-        return None
-    cluster, role, name = map(urllib.parse.unquote, parts)
-    return Identity(cluster, role, name, tuple(_canonicalize_host(host) for host in names if "://" not in host))
-
-
-def _canonicalize_host(host: str) -> str:
-    with suppress(ValueError):
-        return str(ipaddress.ip_address(host))
-    return host.lower()
-
-
 def get_caller_identity(context: Any) -> Identity | None:
     """Return the identity of the caller of a gRPC call, or None if the call does not use TLS or has no identity."""
-    names = context.peer_identities()
-    return parse_identity(tuple(name.decode(errors="replace") for name in names)) if names else None
+    pems = context.auth_context().get("x509_pem_cert")
+    return read_identity(ssl.PEM_cert_to_DER_cert(pems[0].decode())) if pems else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -149,6 +106,21 @@ class Tls:
         self._files = _load_files(directory)
         self._diagnoses: dict[str, tuple[float, str]] = {}
         """The time and the result of the latest diagnosis of each endpoint."""
+        self.revoked: frozenset[str] = frozenset()
+        """The key ids and the URIs whose certificates have been revoked."""
+
+    def identify(self, der: bytes) -> Identity | None:
+        """Return the identity in a DER certificate, or None if it has none. The certificate is not verified."""
+        return read_identity(der)
+
+    def revoke(self, subjects: Iterable[str]) -> None:
+        """Reject the certificates with the given key ids or URIs from now on."""
+        with self._lock:
+            self.revoked = self.revoked.union(subjects)
+
+    def is_revoked(self, identity: Identity) -> bool:
+        """Return True if the key or the URI of a certificate has been revoked."""
+        return identity.key_id in self.revoked or identity.uri in self.revoked
 
     @property
     def identity(self) -> Identity:
@@ -280,12 +252,12 @@ def _load_files(directory: Path) -> TlsFiles:
             raise TlsError(f"cannot read {directory / name}: {error.strerror}; create it with `gossiper tls`") from None
     path = directory / CERTIFICATE_FILE
     try:
-        certificate = _verify_as_peer(directory)
+        certificate, der = _verify_as_peer(directory)
     except ssl.SSLCertVerificationError as error:
         is_expired = "expired" in error.verify_message
         advice = _RENEWAL_ADVICE if is_expired else f"{CA_FILE} must contain the CA that issued it"
         raise TlsError(f"peers would reject {path}: {error.verify_message}; {advice}") from None
-    identity = parse_identity(tuple(name for _, name in certificate.get("subjectAltName", ())))
+    identity = read_identity(der)
     if identity is None:
         raise TlsError(f"{path} contains no identity of the form spiffe://CLUSTER/node/HOST_ID; {_RENEWAL_ADVICE}")
     return TlsFiles(
@@ -317,8 +289,8 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     return context
 
 
-def _verify_as_peer(directory: Path) -> dict[str, Any]:
-    """Return the decoded certificate after verifying it with an in-memory TLS handshake.
+def _verify_as_peer(directory: Path) -> tuple[dict[str, Any], bytes]:
+    """Return the decoded and the DER certificate after verifying it with an in-memory TLS handshake.
 
     Raises:
         TlsError: If a file is invalid.
@@ -337,7 +309,7 @@ def _verify_as_peer(directory: Path) -> dict[str, Any]:
     for ssl_object in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             ssl_object.do_handshake()
-    return server.getpeercert() or {}
+    return server.getpeercert() or {}, server.getpeercert(binary_form=True) or b""
 
 
 def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:

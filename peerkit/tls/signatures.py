@@ -6,6 +6,7 @@ The certificate is sent along with the signature. Both are encoded in base64.
 from __future__ import annotations
 
 import base64
+import json
 import time
 from contextlib import suppress
 from functools import lru_cache
@@ -21,16 +22,8 @@ except ModuleNotFoundError as error:
         "signing with TLS requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
     ) from None
 
-from peerkit.tls.credentials import (
-    CA_FILE,
-    CERTIFICATE_FILE,
-    KEY_FILE,
-    OPERATOR,
-    Identity,
-    Tls,
-    TlsFiles,
-    parse_identity,
-)
+from peerkit.tls.credentials import CA_FILE, CERTIFICATE_FILE, KEY_FILE, Tls, TlsFiles
+from peerkit.tls.identity import Identity, read_identity
 
 #: How long a signature stays valid after its certificate expires. Nodes remember departed members for this long.
 EXPIRY_GRACE_SECONDS: Final = 3 * 86_400
@@ -47,14 +40,25 @@ def get_certificate(tls: Tls) -> str:
     return _load_key_pair(tls.current_files())[0]
 
 
-def sign(tls: Tls, data: bytes) -> tuple[str, str]:
-    """Sign ``data``, and return this process's certificate and the signature."""
+def sign(tls: Tls, purpose: str, data: bytes) -> tuple[str, str]:
+    """Sign ``data`` for one ``purpose`` in this cluster, and return this process's certificate and the signature."""
     certificate, key = _load_key_pair(tls.current_files())
-    return certificate, base64.b64encode(key.sign(data, *_get_signing_arguments(key))).decode()
+    signature = key.sign(_add_context(tls, purpose, data), *_get_signing_arguments(key))
+    return certificate, base64.b64encode(signature).decode()
 
 
-def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) -> Identity:
+def verify_signature(
+    tls: Tls, purpose: str, certificate: str, signature: str, data: bytes, *, historical: bool = False
+) -> Identity:
     """Verify a signature over ``data``.
+
+    Args:
+        tls: The credentials to verify against.
+        purpose: The purpose that was passed to :func:`sign`.
+        certificate: The signer's certificate, as returned by :func:`sign`.
+        signature: The signature, as returned by :func:`sign`.
+        data: The signed bytes.
+        historical: Whether to accept a signer whose certificate has since expired or been revoked.
 
     Returns:
         The identity of the signer.
@@ -66,10 +70,13 @@ def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) ->
     files = tls.current_files()
     identity, key, expires_at = _verify_certificate(certificate, files.contents[CA_FILE])
     seconds_since_expiry = time.time() - expires_at
-    if seconds_since_expiry > EXPIRY_GRACE_SECONDS:
+    if tls.is_revoked(identity) and not historical:
+        raise SignatureError(f"the certificate of {identity} has been revoked")
+    if seconds_since_expiry > EXPIRY_GRACE_SECONDS and not historical:
         raise SignatureError(f"the certificate of {identity} expired {seconds_since_expiry / 86_400:.0f} days ago")
+    signed_data = _add_context(tls, purpose, data)
     try:
-        key.verify(base64.b64decode(signature, validate=True), data, *_get_signing_arguments(key))
+        key.verify(base64.b64decode(signature, validate=True), signed_data, *_get_signing_arguments(key))
     except (InvalidSignature, ValueError):
         raise SignatureError(f"the signature does not match the certificate of {identity}") from None
     if identity.cluster != files.identity.cluster:
@@ -77,42 +84,9 @@ def verify_signature(tls: Tls, certificate: str, signature: str, data: bytes) ->
     return identity
 
 
-def sign_order(tls: Tls, order: str, generation_max: int) -> str:
-    """Sign an operator's order to remove a node, so that members can verify and forward it.
-
-    Args:
-        tls: The operator's credentials.
-        order: Either "remove HOST_ID" or "assassinate ENDPOINT".
-        generation_max: The highest generation, in Unix seconds, that the order applies to. This prevents a replay
-            against a node that has since restarted.
-
-    Returns:
-        The certificate, the signature and the signed text, separated by spaces.
-    """
-    text = f"{order} {generation_max}"
-    return " ".join((*sign(tls, text.encode()), text))
-
-
-def verify_order(tls: Tls, signed_order: str) -> tuple[str, int]:
-    """Verify an order that :func:`sign_order` produced.
-
-    Returns:
-        The order and the highest generation that it applies to.
-
-    Raises:
-        SignatureError: If the order was not signed by an operator of this cluster.
-    """
-    if not signed_order:
-        raise SignatureError(
-            "with TLS, this request must be signed by an operator; create a certificate with "
-            "`gossiper tls client NAME --operator` and pass it to `nodetool --tls DIR`"
-        )
-    certificate, signature, text = signed_order.split(" ", 2)
-    identity = verify_signature(tls, certificate, signature, text.encode())
-    if identity.role != OPERATOR:
-        raise SignatureError(f"only operators may remove nodes, but the order was signed by {identity}")
-    order, _, generation_max = text.rpartition(" ")
-    return order, int(generation_max)
+def _add_context(tls: Tls, purpose: str, data: bytes) -> bytes:
+    """Return the bytes that are signed, so that a signature is valid for only one cluster and one purpose."""
+    return json.dumps(["gossiper", tls.identity.cluster, purpose]).encode() + b"\n" + data
 
 
 def _get_signing_arguments(key: object) -> tuple[Any, ...]:
@@ -138,10 +112,9 @@ def _verify_certificate(certificate: str, ca_bundle: bytes) -> tuple[Identity, A
         SignatureError: If the certificate is invalid or was not issued by one of the trusted CAs.
     """
     try:
-        parsed_certificate = x509.load_der_x509_certificate(base64.b64decode(certificate, validate=True))
-        names = parsed_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        identity = parse_identity(tuple(str(name.value) for name in names))
-    except (ValueError, x509.ExtensionNotFound):
+        der = base64.b64decode(certificate, validate=True)
+        parsed_certificate, identity = x509.load_der_x509_certificate(der), read_identity(der)
+    except ValueError:
         identity = None
     if identity is None:
         raise SignatureError("the signer's certificate is missing or invalid")

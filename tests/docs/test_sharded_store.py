@@ -24,7 +24,7 @@ from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.credentials import NODE
+from peerkit.tls.identity import NODE
 
 SOURCE = (EXAMPLES / "sharded_store.py").read_text()
 GLUE = re.split(r"(?m)^# --- .* ---$", SOURCE)[1].strip()

@@ -13,7 +13,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
-from peerkit.tls.credentials import Identity, Tls
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import Identity
 from peerkit.tls.signatures import SignatureError, get_certificate, sign, sign_order, verify_order, verify_signature
 
 DAY_SECONDS = 86_400

@@ -15,8 +15,9 @@ from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.tls.ca import issue_certificate
-from peerkit.tls.credentials import NODE, OPERATOR, Tls
-from peerkit.tls.signatures import sign_order
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import NODE, OPERATOR
+from peerkit.tls.orders import Order, sign_order
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
@@ -117,7 +118,9 @@ class Machine:
         """Return ``order`` signed by the operator, or an empty string if TLS is disabled."""
         if self.ca_directory is None:
             return ""
-        return sign_order(Tls(self.ca_directory / OPERATOR), order, int(self.clock.now().wall) + 60)
+        return sign_order(
+            Tls(self.ca_directory / OPERATOR), Order(*order.split(), *[int(self.clock.now().wall) + 60] * 2)
+        )
 
     async def discard_node(self, node: Any) -> None:
         """Release the resources of a killed node."""

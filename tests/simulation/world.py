@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from gossiper.testing.virtual_loop import START_MONOTONIC_SECONDS
 from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.credentials import OPERATOR
+from peerkit.tls.identity import OPERATOR
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import Observer

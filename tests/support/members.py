@@ -53,7 +53,7 @@ from gossiper.core.endpoints import parse_endpoint
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 from peerkit.tls.credentials import Tls
-from peerkit.tls.signatures import sign_order
+from peerkit.tls.orders import Order, sign_order
 
 WITH_TLS: Final = bool(os.environ.get("WITH_TLS"))
 
@@ -134,7 +134,7 @@ class Members(MemoryCluster):
         operator = Tls(authority.issue("alice", "operator"))
 
         def order(text: str) -> str:
-            return sign_order(operator, text, int(self._get_clock(endpoint)().wall) + 60)
+            return sign_order(operator, Order(*text.split(), *[int(self._get_clock(endpoint)().wall) + 60] * 2))
 
         remove, assassinate = member.remove, member.assassinate
         cast("Any", member).remove = lambda host_id: remove(host_id, order=order(f"remove {host_id}"))

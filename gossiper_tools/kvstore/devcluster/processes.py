@@ -17,7 +17,8 @@ from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.files import lock_file
-from peerkit.tls.credentials import NODE, OPERATOR, TlsError
+from peerkit.tls.credentials import TlsError
+from peerkit.tls.identity import NODE, OPERATOR
 
 LISTENERS: Final = ("peers", "clients", "admin")
 #: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.

@@ -1,0 +1,63 @@
+"""Signs and verifies an operator's orders, which members forward to each other."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import astuple, dataclass
+from typing import Final
+
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import OPERATOR, Identity
+from peerkit.tls.signatures import SignatureError, sign, verify_signature
+
+_PURPOSE: Final = "order"
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """An operator's decision about one member. Its signature also covers the cluster."""
+
+    action: str
+    """Either ``remove`` or ``assassinate``."""
+    target: str
+    """The full host id to remove, or the endpoint to assassinate."""
+    generation: int
+    """The generation of the member that the operator saw."""
+    expires_at: int
+    """The time in seconds since the epoch after which the order can no longer be used against a live member."""
+
+
+def sign_order(tls: Tls, order: Order) -> str:
+    """Return the certificate, the signature and the order, separated by spaces."""
+    text = json.dumps(astuple(order), separators=(",", ":"))
+    return " ".join((*sign(tls, _PURPOSE, text.encode()), text))
+
+
+def verify_order(tls: Tls, signed_order: str, *, historical: bool = False) -> tuple[Order, Identity]:
+    """Verify an order that :func:`sign_order` produced. The caller must check that it applies and has not expired.
+
+    Args:
+        tls: The credentials to verify against.
+        signed_order: The result of :func:`sign_order`.
+        historical: Whether to accept a signer whose certificate has since expired or been revoked.
+
+    Returns:
+        The order and the operator who signed it.
+
+    Raises:
+        SignatureError: If the order is malformed, or was not signed by an operator of this cluster.
+    """
+    if not signed_order:
+        raise SignatureError(
+            "with TLS, this request must be signed by an operator; create a certificate with "
+            "`gossiper tls client NAME --operator` and pass it to `nodetool --tls DIR`"
+        )
+    certificate, _, rest = signed_order.partition(" ")
+    signature, _, text = rest.partition(" ")
+    signer = verify_signature(tls, _PURPOSE, certificate, signature, text.encode(), historical=historical)
+    if signer.role != OPERATOR:
+        raise SignatureError(f"only operators may remove nodes, but the order was signed by {signer}")
+    try:
+        return Order(*json.loads(text)), signer
+    except (ValueError, TypeError):
+        raise SignatureError(f"the order of {signer} is malformed") from None
