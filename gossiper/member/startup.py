@@ -106,7 +106,7 @@ class Startup:
             identity = _apply_certificate(identity, tls, self._config)
         saved_states = await asyncio.to_thread(self._files.load_peers)
         endpoint = self._get_advertised_endpoint(await self._transport.start(handler))
-        if tls is not None and parse_endpoint(endpoint)[0] not in tls.identity.hosts:
+        if tls is not None and not tls.identity.covers_host(parse_endpoint(endpoint)[0]):
             raise LocalStateError(
                 f"this node advertises {endpoint}, but the certificate in {tls.directory} is for "
                 f"{', '.join(tls.identity.hosts) or 'no host'}; issue one for this host with `gossiper tls node`"
@@ -310,7 +310,7 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
 
 
 def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Identity:
-    """Return a copy of ``identity`` with its host id taken from the node's certificate.
+    """Return a copy of ``identity`` with a host id that the node's certificate may use.
 
     Raises:
         LocalStateError: The certificate was issued for another cluster, role or host id.
@@ -321,13 +321,14 @@ def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Id
             f"expected a node certificate for cluster {config.cluster_name!r} in {tls.directory}, got one for {owner}; "
             "issue one with `gossiper tls node`"
         )
-    is_new = config.host_id is None and identity.generation is None
-    if not is_new and identity.host_id != owner.name:
+    if config.host_id is None and identity.generation is None:
+        return replace(identity, host_id=owner.make_host_id(identity.host_id))
+    if not owner.can_use_host_id(identity.host_id):
         raise LocalStateError(
-            f"this node has host id {identity.host_id}, but the certificate in {tls.directory} is for {owner.name}; "
-            f"issue one with `gossiper tls node --host-id {identity.host_id}`"
+            f"this node has host id {identity.host_id}, which the certificate of {owner} in {tls.directory} may not "
+            f"use; issue one with `gossiper tls node ADDRESS --host-id {identity.host_id}`"
         )
-    return replace(identity, host_id=owner.name)
+    return identity
 
 
 def _load_signatures(tls: Tls) -> Signatures:

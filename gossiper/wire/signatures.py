@@ -13,7 +13,6 @@ from gossiper.core.application_states import PROOF_KEYS, ApplicationState
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.messages import EndpointState, VersionedValue
 from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import NODE
 from peerkit.tls.orders import verify_order
 from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_signature
 
@@ -60,10 +59,10 @@ class StateSignatures:
                 values.get("SIGNATURE", ""),
                 _serialize_for_signing(full_state),
             )
-            if signer.role != NODE or signer.name != (removed_by or values.get("HOST_ID")):
+            if not signer.can_use_host_id(removed_by or values.get("HOST_ID", "")):
                 return f"the state was signed by {signer}, which is not the expected node"
             if removed_by is None:
-                is_own_host = parse_endpoint(full_state.endpoint)[0] in signer.hosts
+                is_own_host = signer.covers_host(parse_endpoint(full_state.endpoint)[0])
                 return "" if is_own_host else f"the certificate of {signer} is not valid for {full_state.endpoint}"
             order, _ = verify_order(self._tls, values.get("ORDER", ""))
             action, subject, generation_max = order.action, order.target, order.generation

@@ -20,11 +20,15 @@ class Order:
     action: str
     """Either ``remove`` or ``assassinate``."""
     target: str
-    """The full host id to remove, or the endpoint to assassinate."""
+    """The full host id of the member. It is empty if an endpoint is assassinated whose host id nobody knows."""
     generation: int
     """The generation of the member that the operator saw."""
     expires_at: int
     """The time in seconds since the epoch after which the order can no longer be used against a live member."""
+    endpoint: str = ""
+    """The canonical endpoint of the member."""
+    replaces: str = ""
+    """The member's list of the nodes that it has replaced, which must stay replaced after its removal."""
 
 
 def sign_order(tls: Tls, order: Order) -> str:
