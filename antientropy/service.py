@@ -44,6 +44,9 @@ from antientropy.replica.indexed import Replica, in_thread
 from antientropy.rpc.throttle import Throttle
 from antientropy.rpc.transport import GrpcTransport, PeerTransport, register
 from antientropy.stores.base import RowStore
+from peerkit.tls.migration import warn_while_tls_is_optional
+from peerkit.rpc.admission import require_tls
+from peerkit.tls.identity import NODE
 from peerkit.tracing import span
 
 #: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
@@ -115,7 +118,8 @@ class RepairService:
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
         self._membership = membership
-        self.transport: Final = GrpcTransport(self.config.credentials()) if transport is None else transport
+        self._tls = self.config.credentials()
+        self.transport: Final = GrpcTransport(self._tls) if transport is None else transport
         self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self._clock = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
@@ -148,6 +152,7 @@ class RepairService:
         )
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._warning_task: asyncio.Task[None] | None = None
         self._is_started = False
 
     # --- lifecycle ---
@@ -155,11 +160,13 @@ class RepairService:
     def register(self, server: grpc.aio.Server) -> None:
         """Register the peer RPCs on a gRPC server.
 
+        With ``config.tls``, they reject every caller that is not a node of the cluster, whoever created the server.
+
         Args:
             server: A server that has not been started yet. Create it with :func:`new_server`, which also protects it
                 against malformed requests.
         """
-        register(server, self.peer_service)
+        register(require_tls(server, self._tls, (NODE,), lambda _peer: self.config.tls_optional), self.peer_service)
 
     async def start(self) -> None:
         """Load the repair history and start the background tasks, so that repairs can run. This is idempotent."""
@@ -168,10 +175,16 @@ class RepairService:
         self._is_started = True
         await in_thread(self._executor, self._history.load)
         await self._maintenance.start()
+        is_tls_optional = self.config.tls is not None and self.config.tls_optional
+        self.metrics.set("antientropy_tls_optional", float(is_tls_optional))
+        if is_tls_optional:
+            self._warning_task = asyncio.create_task(warn_while_tls_is_optional("read and write all rows"))
 
     async def stop(self) -> None:
         """Cancel all repairs and close all sessions and channels. This is idempotent. A restart is not possible."""
         self._is_started = False
+        if self._warning_task is not None:
+            self._warning_task.cancel()
         for repair_id, task in list(self._tasks.items()):
             self._repairs[repair_id].cancel_reason = "this node was stopped"
             task.cancel()

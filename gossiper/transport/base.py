@@ -293,19 +293,19 @@ class MessageCoder:
 
 
 def _authenticate_sender(request: Request, caller: Identity) -> Request:
-    """Return ``request`` with the sender's host id taken from its certificate.
+    """Return ``request`` with the identity from the sender's certificate.
 
     Raises:
         PeerProtocolError: If the certificate is not valid for the endpoint that the sender claims.
     """
     sender = request.sender
-    if parse_endpoint(sender.endpoint)[0] not in caller.hosts:
+    if not caller.covers_host(parse_endpoint(sender.endpoint)[0]):
         raise PeerProtocolError(
             "wrong_sender",
             f"the certificate of node {caller.name} is valid for {', '.join(caller.hosts) or 'no host'}, "
             f"not for {sender.endpoint}",
         )
-    return replace(request, sender=replace(sender, host_id=caller.name))
+    return replace(request, sender=replace(sender, identity=caller))
 
 
 def _get_loop_time() -> float:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import grpc
 import grpc.aio
+from google.protobuf.message import DecodeError
 
 from gossiper import limits
 from gossiper.core.endpoints import expand_port_range
@@ -29,7 +30,7 @@ from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolErr
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
-from peerkit.rpc.admission import get_peer_host
+from peerkit.rpc.admission import REVOCATION_METHOD, get_caller_identity, get_peer_host
 from peerkit.rpc.channels import (
     CONNECTION_AGE_OPTIONS,
     ListenError,
@@ -39,7 +40,8 @@ from peerkit.rpc.channels import (
     open_channel,
     stop_server,
 )
-from peerkit.tls.credentials import Tls, get_caller_identity
+from peerkit.rpc.safe_parse import parse
+from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE, Identity
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
@@ -145,6 +147,7 @@ class GrpcTransport:
         metrics: The node's metrics.
         services: Functions that add the application's own services. Each receives the server before it starts.
         tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
+        get_revocations: A function that returns the signed revocation lists that peers may fetch.
         channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
     """
 
@@ -155,6 +158,7 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
+        get_revocations: Callable[[], Sequence[str]] = tuple,
         channels_max: int = limits.CHANNELS_MAX,
     ) -> None:
         self._listen = listen
@@ -163,6 +167,7 @@ class GrpcTransport:
         self._services = tuple(services)
         self._tls = tls
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
+        self._get_revocations = get_revocations
         self._channels_max = channels_max
         self._server: grpc.aio.Server | None = None
         self._peers: OrderedDict[str, _PeerChannel] = OrderedDict()
@@ -186,6 +191,7 @@ class GrpcTransport:
         methods[_WATCH_METHOD] = self._make_watch_handler(handler)
         try:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE_NAME, methods),))
+            server.add_generic_rpc_handlers((self._make_revocation_service(),))
             for service in self._services:
                 service(server)
             bound_endpoint = await self._bind(server)
@@ -278,6 +284,24 @@ class GrpcTransport:
             return self._call(peer, partial(read_stream, data, on_message), timeout_seconds)
 
         await self._coder.watch(peer, request, on_heartbeat, transmit)
+
+    async def fetch_revocations(self, peer: str, timeout_seconds: float) -> list[str]:
+        """Return the signed revocation lists of ``peer``, without verifying them.
+
+        Raises:
+            TransportError: If the call fails or the reply is malformed.
+        """
+
+        def call(entry: _PeerChannel) -> Awaitable[bytes]:
+            method: _Call = entry.channel.unary_unary(REVOCATION_METHOD)
+            return method(b"", timeout=timeout_seconds)
+
+        data = await self._call(peer, call, timeout_seconds)
+        try:
+            response = parse(gossip_pb2.FetchRevocationsResponse, data)
+        except DecodeError:
+            raise TransportError(f"invalid revocations from {peer}", reason="malformed", retriable=False) from None
+        return response.signed_lists[: limits.REVOCATION_LISTS_MAX]
 
     def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write ``heartbeat`` to every stream that a peer has opened, without blocking."""
@@ -373,6 +397,15 @@ class GrpcTransport:
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(serve)
         return method
 
+    def _make_revocation_service(self) -> grpc.GenericRpcHandler:
+        """Return the gRPC service from which peers fetch this node's revocation lists."""
+
+        async def serve(_data: bytes, _context: _Context) -> bytes:
+            return gossip_pb2.FetchRevocationsResponse(signed_lists=self._get_revocations()).SerializeToString()
+
+        _, service, method = REVOCATION_METHOD.split("/")
+        return grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(serve)})
+
     def _make_watch_handler(self, handler: Handler) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return the gRPC handler for heartbeat streams."""
 
@@ -396,7 +429,8 @@ class GrpcTransport:
         """Wait until no outage is being simulated, and return the caller's description and identity."""
         while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
             await asyncio.sleep(_OUTAGE_POLL_SECONDS)
-        caller, host = get_caller_identity(context), get_peer_host(context.peer())
+        caller = None if self._tls is None else get_caller_identity(context, self._tls)
+        host = get_peer_host(context.peer())
         return host if caller is None else f"{host} ({caller.name})", caller
 
 

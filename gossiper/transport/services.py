@@ -7,6 +7,7 @@ parses and handles them. If that loop stalls, its calls wait, but gossip continu
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ import grpc.aio
 from peerkit.rpc.safe_parse import get_request_parser
 
 #: The context methods that perform network I/O, and must therefore run in the server's event loop.
-_ASYNC_METHODS: Final = frozenset({"abort", "write", "send_initial_metadata"})
+_ASYNC_METHODS: Final = frozenset({"abort", "send_initial_metadata"})
 #: The context methods that perform no I/O. They are safe to call from another thread, even after the call has finished.
 _THREAD_SAFE_METHODS: Final = frozenset(
     {
@@ -95,11 +96,14 @@ class _RelayedContext:
     def __init__(self, context: Any, loop: asyncio.AbstractEventLoop, requests: Any) -> None:
         self.is_finished = False
         """Whether the call has finished. Only the server's event loop accesses this attribute."""
+        self.serialize: Callable[[Any], bytes] = bytes
+        """The serializer for streamed responses."""
         self._context = context
         self._loop = loop
         self._requests = requests
         self._peer: str = context.peer()
         self._peer_identities: list[bytes] | None = context.peer_identities()
+        self._auth_context: dict[str, list[bytes]] = context.auth_context()
 
     def peer(self) -> str:
         """Return the address of the caller."""
@@ -108,6 +112,10 @@ class _RelayedContext:
     def peer_identities(self) -> list[bytes] | None:
         """Return the names in the caller's certificate, or None without TLS."""
         return self._peer_identities
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return the security properties of the connection, such as the caller's certificate."""
+        return self._auth_context
 
     def __getattr__(self, name: str) -> Any:
         if name in _ASYNC_METHODS:
@@ -121,6 +129,11 @@ class _RelayedContext:
     async def read(self) -> Any:
         """Return the next message of the request stream, or EOF."""
         return await self._run_in_server_loop(lambda: anext(self._requests, grpc.aio.EOF))
+
+    async def write(self, response: Any) -> None:
+        """Send the next message of the response stream."""
+        data = self.serialize(response)
+        await self._run_in_server_loop(lambda: self._context.write(data))
 
     async def _run_in_server_loop(self, operation: Callable[[], Awaitable[Any]]) -> Any:
         async def run_unless_finished() -> Any:
@@ -144,8 +157,12 @@ async def _handle_call(method: Any, data: Any, context: _RelayedContext) -> byte
     if not method.response_streaming:
         response: bytes = serialize(await result)
         return response
-    async for response in result:
-        await context.write(serialize(response))
+    context.serialize = serialize
+    if inspect.isawaitable(result):  # The handler calls context.write itself.
+        await result
+    else:
+        async for response in result:
+            await context.write(response)
     return None
 
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import ssl
 import time
 import traceback
 import urllib.parse
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import aclosing
-from functools import partial
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import aclosing, suppress
+from functools import lru_cache, partial
+from typing import Any, Final, cast
 
 import grpc
 import grpc.aio
@@ -29,8 +30,9 @@ from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.safe_parse import get_request_parser
-from peerkit.tls.credentials import get_caller_identity
-from peerkit.tls.identity import format_identity_uri
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import OPERATOR, Identity
+from peerkit.tls.peers import PeerCertificate, find_rejection, read_peer_certificate
 
 #: The maximum number of concurrent reads per method. Small requests are already buffered, so they rarely wait.
 READS_MAX: Final = 4
@@ -50,6 +52,10 @@ LARGE_REQUESTS_BUDGET_BYTES: Final = 8 * 1024 * 1024
 #: Validating such a request takes up to 0.1 s.
 PENALTY_SECONDS: Final = 1.0
 _PENALIZED_HOSTS_MAX: Final = 1_000
+#: The maximum number of callers' certificates to cache.
+_CERTIFICATE_CACHE_SIZE: Final = 4_096
+#: The only method that a revoked caller may call. It returns signed lists, from which a node learns why it is rejected.
+REVOCATION_METHOD: Final = "/gossiper.v1.RevocationService/FetchRevocations"
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 _MALFORMED_STATUS: Final = grpc.StatusCode.INVALID_ARGUMENT
@@ -59,6 +65,8 @@ _RETRY_STATUS: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
 OnMalformed = Callable[[str], None]
 #: A coroutine function that aborts a call with a status, and always raises.
 _Abort = Callable[[], Coroutine[Any, Any, None]]
+#: A coroutine function that handles a call, given its request and its context.
+_Behavior = Callable[[Any, Any], Coroutine[Any, Any, Any]]
 
 logger = get_logger(__name__)
 
@@ -69,22 +77,176 @@ def get_peer_host(peer: str) -> str:
     return address.rpartition(":")[0] or peer
 
 
+def get_caller_identity(context: Any, tls: Tls) -> Identity | None:
+    """Return the identity of the caller of a gRPC call, or None if it has no certificate or no identity."""
+    certificate = _get_caller_certificate(context, tls)
+    return None if certificate is None else certificate.identity
+
+
+def _get_caller_certificate(context: Any, tls: Tls) -> PeerCertificate | None:
+    # Do not use peer_identities(), in which a DNS name or a common name looks like a URI.
+    pems = context.auth_context().get("x509_pem_cert")
+    return _read_pem(tls, pems[0]) if pems else None
+
+
+def _is_owner_socket(context: Any) -> bool:
+    """Return True if a call arrived on a private Unix socket, which ``listen`` marks with gRPC's local credentials.
+
+    The address of the peer is no proof, because a proxy may forward calls from the network to a Unix socket.
+    """
+    is_marked = b"local" in context.auth_context().get("transport_security_type", ())
+    return is_marked and context.peer().startswith("unix:")
+
+
+@lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
+def _read_pem(tls: Tls, pem: bytes) -> PeerCertificate:
+    return read_peer_certificate(tls, ssl.PEM_cert_to_DER_cert(pem.decode()))
+
+
+class Authorizer:
+    """Checks the cluster, role, expiry and revocation of each caller, and ends the calls of one that is revoked.
+
+    Args:
+        tls: The credentials of this process.
+        roles: The roles (``node``, ``client``, ``operator``) that may call.
+        allows_plaintext: A function that decides whether a call without a certificate is allowed. It receives the
+            address of the caller, as returned by ``context.peer()``. Calls on the owner's Unix socket are always allowed.
+    """
+
+    def __init__(self, tls: Tls, roles: Sequence[str], allows_plaintext: Callable[[str], bool]) -> None:
+        self._tls = tls
+        self._roles = roles
+        self._allows_plaintext = allows_plaintext
+        self._log_limiter = LogLimiter()
+        self._callers: dict[asyncio.Task[Any], Identity] = {}
+        """The caller of each call in progress, keyed by the task that handles it."""
+        tls.add_revocation_listener(self)
+
+    def wrap(self, behavior: _Behavior, *, allows_revoked: bool = False) -> _Behavior:
+        """Return a coroutine function that runs ``behavior`` only if, and only while, the caller is authorized."""
+
+        async def handle_authorized_call(request: Any, context: Any) -> Any:
+            certificate = _get_caller_certificate(context, self._tls)
+            if certificate is None:
+                if not (self._allows_plaintext(context.peer()) or _is_owner_socket(context)):
+                    reason = "this service requires TLS with a client certificate"
+                    await self._deny(context, reason, grpc.StatusCode.UNAUTHENTICATED)
+                return await behavior(request, context)
+            task = cast("asyncio.Task[Any]", asyncio.current_task())
+            if certificate.identity is not None:  # This precedes the check, so that no revocation falls in between.
+                self._callers[task] = certificate.identity
+            try:
+                if reason := find_rejection(self._tls, certificate, self._roles, allows_revoked=allows_revoked):
+                    await self._deny(context, reason)
+                return await behavior(request, context)
+            except asyncio.CancelledError:
+                if task not in self._callers:  # _cancel_call has removed it.
+                    task.uncancel()
+                    await self._deny(context, find_rejection(self._tls, certificate, self._roles))
+                raise
+            finally:
+                self._callers.pop(task, None)
+
+        return handle_authorized_call
+
+    def enforce_revocations(self) -> None:
+        """Abort the calls in progress of all revoked callers. This method is thread-safe."""
+        for task, caller in self._callers.copy().items():
+            if self._tls.is_revoked(caller):
+                with suppress(RuntimeError):  # The event loop has been closed.
+                    task.get_loop().call_soon_threadsafe(self._cancel_call, task)
+
+    def _cancel_call(self, task: asyncio.Task[Any]) -> None:
+        if self._callers.pop(task, None) is not None:
+            task.cancel()
+
+    async def _deny(
+        self, context: Any, reason: str, status: grpc.StatusCode = grpc.StatusCode.PERMISSION_DENIED
+    ) -> None:
+        self._log_limiter.log(logger, logging.WARNING, reason, "rejected a call from %s: %s", context.peer(), reason)
+        await context.abort(status, f"access denied: {reason}")
+
+
+def require_tls(
+    server: grpc.aio.Server,
+    tls: Tls | None,
+    roles: Sequence[str],
+    allows_plaintext: Callable[[str], bool] = lambda _peer: False,
+) -> grpc.aio.Server:
+    """Return a proxy for ``server`` whose services authorize their callers themselves, whoever created the server.
+
+    Args:
+        server: Any server that has not been started.
+        tls: The credentials of this process. If None, ``server`` itself is returned.
+        roles: The roles (``node``, ``client``, ``operator``) that may call.
+        allows_plaintext: As in :class:`Authorizer`. By default, every call without a certificate is rejected.
+
+    Returns:
+        An object to pass to a generated ``add_*Servicer_to_server`` function. Handlers must be asynchronous.
+    """
+    if tls is None:
+        return server
+    return cast("grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, allows_plaintext)))
+
+
+def require_operator(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
+    """Return a proxy for ``server`` on which to register an admin service, as with :func:`require_tls`.
+
+    Callers need an operator's certificate even while TLS is optional. Only the owner's Unix socket is exempt.
+    """
+    return require_tls(server, tls, (OPERATOR,))
+
+
+class _AuthorizingServer:
+    def __init__(self, server: grpc.aio.Server, authorizer: Authorizer) -> None:
+        self._server = server
+        self._authorizer = authorizer
+
+    def add_registered_method_handlers(self, *_: object) -> None:
+        """Do nothing, because generated code also registers the same methods as generic handlers."""
+
+    def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
+        self._server.add_generic_rpc_handlers(
+            tuple(_AuthorizingService(handler, self._authorizer) for handler in handlers)
+        )
+
+
+class _AuthorizingService(grpc.GenericRpcHandler):
+    def __init__(self, service: Any, authorizer: Authorizer) -> None:
+        self._service = service
+        self._authorizer = authorizer
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        method = self._service.service(handler_call_details)
+        if method is None:
+            return None
+        kind = next(kind for kind in _RPC_KINDS if getattr(method, kind) is not None)
+        handler = getattr(method, kind)
+
+        async def write_responses(request: Any, context: Any) -> None:
+            async with aclosing(handler(request, context)) as responses:
+                async for response in responses:
+                    await context.write(response)
+
+        behavior = self._authorizer.wrap(write_responses if inspect.isasyncgenfunction(handler) else handler)
+        make_handler = getattr(grpc, f"{kind}_rpc_method_handler")
+        return make_handler(behavior, method.request_deserializer, method.response_serializer)
+
+
 class AdmissionInterceptor(grpc.aio.ServerInterceptor):
     """A server interceptor that authorizes callers and limits the resources that their requests use.
 
     Args:
         calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
-        cluster: The cluster name that a caller's certificate must contain. It is ignored without TLS.
-        roles: The roles (``node``, ``client``, ``operator``) that may call. They are ignored without TLS.
+        authorizer: The check of callers, or None for a plaintext server, which rejects all calls over TLS.
         on_malformed: A callback for counting requests that are rejected because they cannot be read or parsed.
     """
 
-    def __init__(self, calls_max: int, cluster: str, roles: Sequence[str], on_malformed: OnMalformed) -> None:
+    def __init__(self, calls_max: int, authorizer: Authorizer | None, on_malformed: OnMalformed) -> None:
         self._calls_max = calls_max
         self._active_call_counts: Counter[str] = Counter()
         """The number of calls in progress for each service."""
-        self._cluster = cluster
-        self._roles = roles
+        self._authorizer = authorizer
         self._on_malformed = on_malformed
         self._log_limiter = LogLimiter()
         self._penalized_until: dict[str, float] = {}
@@ -178,11 +340,10 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )
-        return make_handler(
-            handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call,
-            None,
-            method.response_serializer,
-        )
+        behavior: _Behavior = handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call
+        if self._authorizer is not None:
+            behavior = self._authorizer.wrap(behavior, allows_revoked=name == REVOCATION_METHOD)
+        return make_handler(behavior, None, method.response_serializer)
 
     def _mark_verified(self, connection: str) -> None:
         self._verified_connections[connection] = None
@@ -190,32 +351,12 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             del self._verified_connections[next(iter(self._verified_connections))]
 
     async def _admit(self, service: str, context: Any) -> None:
-        await self._authorize(context)
+        if self._authorizer is None and context.peer_identities() and not _is_owner_socket(context):
+            reason = "the server cannot check certificates; pass tls to new_server"
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
         if self._active_call_counts[service] >= self._calls_max:
             await context.abort(_RETRY_STATUS, f"too many concurrent calls (limit: {self._calls_max}); try again")
         self._active_call_counts[service] += 1
-
-    async def _authorize(self, context: Any) -> None:
-        """Abort the call if the caller has the wrong cluster or role. Calls without TLS are always allowed."""
-        if not context.peer_identities():
-            return
-        caller = get_caller_identity(context)
-        if caller is not None and caller.cluster == self._cluster and caller.role in self._roles:
-            return
-        caller_name = "a certificate without an identity" if caller is None else str(caller)
-        allowed_identities = " or ".join(f"{format_identity_uri(self._cluster, role, '')}..." for role in self._roles)
-        self._log_limiter.log(
-            logger,
-            logging.WARNING,
-            caller_name,
-            "rejected %s from %s: only %s may call",
-            caller_name,
-            context.peer(),
-            allowed_identities,
-        )
-        await context.abort(
-            grpc.StatusCode.PERMISSION_DENIED, f"access denied for {caller_name}: only {allowed_identities} may call"
-        )
 
     async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large_request: bool) -> None:
         """Clean up after a failed call, and reject it if its request could not be parsed.

@@ -30,10 +30,11 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
-from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
+from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import Tls
 from peerkit.tls.dual_port import DualPortProxy
+from peerkit.tls.identity import NODE
 
 # Otherwise the C core writes a line to standard error for every connection that closes abruptly.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
@@ -202,7 +203,7 @@ def new_server(
     *,
     calls_max: int,
     tls: Tls | None = None,
-    roles: Sequence[str] = (),
+    roles: Sequence[str] = (NODE,),
     on_malformed: OnMalformed = lambda _method: None,
     **options: int,
 ) -> grpc.aio.Server:
@@ -214,7 +215,7 @@ def new_server(
         calls_max: The maximum number of concurrent calls. A single service may use three quarters of them. Further
             calls are rejected with ``RESOURCE_EXHAUSTED``.
         tls: The TLS credentials that the server will listen with, or None for plaintext. Callers must have a
-            certificate of the same cluster.
+            certificate of the same cluster, unless they use a Unix socket or TLS is optional.
         roles: The roles (``node``, ``client``, ``operator``) that may call over TLS.
         on_malformed: A callback that receives the full method name of each request that cannot be read or parsed.
         options: Additional gRPC options, without the ``grpc.`` prefix, such as ``max_connection_idle_ms=1000``.
@@ -227,12 +228,9 @@ def new_server(
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
+    authorizer = None if tls is None else Authorizer(tls, roles, lambda peer: tls.optional or peer.startswith("unix:"))
     return grpc.aio.server(
-        interceptors=[
-            AdmissionInterceptor(
-                calls_max * 3 // 4 or 1, "" if tls is None else tls.identity.cluster, roles, on_malformed
-            )
-        ],
+        interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, authorizer, on_malformed)],
         options=merge_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
     )
@@ -251,7 +249,7 @@ def format_target(endpoint: str) -> str:
     return f"ipv4:{endpoint}" if host.replace(".", "").isdigit() else f"dns:///{endpoint}"
 
 
-async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None) -> str:
+async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None, *, tls_only: bool = False) -> str:
     """Bind a server to an endpoint.
 
     A host name is bound on all of its addresses, so that every peer can connect.
@@ -261,6 +259,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None)
         endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
             the current user can reach (see :mod:`peerkit.rpc.unix_socket`).
         tls: The TLS credentials, or None for plaintext.
+        tls_only: Whether to accept only TLS connections even while ``tls`` is optional.
 
     Returns:
         The endpoint with the port that was bound, or ``unix:PATH`` for a Unix socket.
@@ -276,7 +275,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None)
     is_bound = False
     credentials = None if tls is None else tls.server_credentials()
     proxy = None
-    if tls is not None and tls.optional and credentials is not None:
+    if tls is not None and tls.optional and not tls_only and credentials is not None:
         proxy = _proxies.get(server) or DualPortProxy(server, credentials)
         _proxies[server] = proxy
     for address in await _resolve_host(host, port):
@@ -327,7 +326,8 @@ def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
     try:
         path = claim_socket(port)
         register_listener(server, str(path))
-        server.add_insecure_port(f"unix:{path}")
+        # Local credentials change nothing on the wire. They let authorization tell this socket from any other.
+        server.add_secure_port(f"unix:{path}", grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
         path.chmod(0o600)
     except (OSError, RuntimeError) as error:
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:

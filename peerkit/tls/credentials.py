@@ -4,7 +4,7 @@ Each cluster has its own certificate authority (CA). A certificate holder has a 
 a Kubernetes TLS Secret: ``ca.crt`` (the trusted CAs), ``tls.crt`` and ``tls.key``. The certificate identifies its
 holder as ``spiffe://CLUSTER/node/HOST_ID``, ``spiffe://CLUSTER/client/NAME`` or ``spiffe://CLUSTER/operator/NAME``.
 
-``peerkit.tls.ca`` creates these files.
+``peerkit.tls.ca`` creates these files. Other tools may put intermediate CAs after the certificate in ``tls.crt``.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 # isort: split
 
 import asyncio
+import base64
 import logging
 import math
 import socket
@@ -25,18 +26,25 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from weakref import WeakSet
 
 import grpc
 
 from peerkit.log_queue import deferred_logging
-from peerkit.logs import LogLimiter, get_logger
-from peerkit.tls.identity import Identity, read_identity
+from peerkit.logs import LogLimiter, format_rfc3339, get_logger
+from peerkit.tls.identity import NODE, Identity, RoleMap, parse_roles, read_identity, resolve_uri
+
+if TYPE_CHECKING:
+    from cryptography import x509
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
 
 #: The remaining validity below which a certificate triggers a daily warning.
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
+#: The warning starts no earlier than this fraction of the lifetime before expiry. Tools renew short-lived certificates
+#: sooner: cert-manager when a third is left, and SPIRE when a half is left.
+_EXPIRY_WARNING_FRACTION: Final = 0.1
 #: The minimum time between two checks for changed files.
 _RELOAD_INTERVAL_SECONDS: Final = 1.0
 #: The timeout of the test connection that diagnoses a failure.
@@ -48,7 +56,7 @@ _DIAGNOSIS_CACHE_SIZE: Final = 1_000
 PEER_USES_PLAINTEXT: Final = "the peer uses plaintext, not TLS; set the tls option on that node too"
 #: The OpenSSL error reasons that indicate a plaintext peer.
 _PLAINTEXT_REASONS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
-_RENEWAL_ADVICE: Final = "issue a new certificate with `gossiper tls` and copy it into place (no restart is needed)"
+_RENEWAL_ADVICE: Final = "renew it with `gossiper tls` or the tool that issued it (no restart is needed)"
 
 logger = get_logger(__name__)
 _failure_log_limiter = LogLimiter()
@@ -58,10 +66,34 @@ class TlsError(Exception):
     """The TLS files are missing or invalid. The message states the cause and how to fix it."""
 
 
-def get_caller_identity(context: Any) -> Identity | None:
-    """Return the identity of the caller of a gRPC call, or None if the call does not use TLS or has no identity."""
-    pems = context.auth_context().get("x509_pem_cert")
-    return read_identity(ssl.PEM_cert_to_DER_cert(pems[0].decode())) if pems else None
+class _NotYetValidError(TlsError):
+    """A certificate is valid only in the future, so loading the same files again can succeed."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Validity:
+    """The validity period of one certificate in this process's chain, in Unix seconds."""
+
+    label: str
+    starts_at: float
+    expires_at: float
+
+    @property
+    def warning_at(self) -> float:
+        lifetime_seconds = self.expires_at - self.starts_at
+        return self.expires_at - min(EXPIRY_WARNING_SECONDS, lifetime_seconds * _EXPIRY_WARNING_FRACTION)
+
+    def describe_expiry(self, now: float) -> str:
+        verb = "expired" if now > self.expires_at else "expires"
+        return f"{self.label} {verb} at {format_rfc3339(self.expires_at)}; {_RENEWAL_ADVICE}"
+
+
+class RevocationListener(Protocol):
+    """An owner of calls or channels, which must end when the certificate at their other end is revoked."""
+
+    def enforce_revocations(self) -> None:
+        """End the calls and channels of revoked peers. This is called from any thread, and must not block."""
+        ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,10 +102,18 @@ class TlsFiles:
 
     contents: Mapping[str, bytes]
     identity: Identity
-    expires_at: float
+    encoded_chain: str
+    """The certificate and its intermediates, in the form that accompanies signatures."""
+    validities: tuple[_Validity, ...]
+    """The validity periods of the certificate and of the CAs above it, ordered by expiry."""
     channel: grpc.ChannelCredentials
     context: ssl.SSLContext
     """A client context equivalent to gRPC's, used to diagnose failed connections."""
+
+    @property
+    def expires_at(self) -> float:
+        """The Unix time at which the certificate or one of the CAs above it expires."""
+        return self.validities[0].expires_at
 
     @cached_property
     def server(self) -> grpc.ServerCertificateConfiguration:
@@ -91,32 +131,50 @@ class Tls:
     Args:
         directory: The directory that contains ``ca.crt``, ``tls.crt`` and ``tls.key``.
         optional: Whether to fall back to plaintext for peers that do not use TLS yet.
+        roles: The ``tls_roles`` setting, which consists of entries of the form ``URI=CLUSTER/ROLE``.
 
     Raises:
-        TlsError: If the files are missing or invalid.
+        TlsError: If the files are missing or invalid, or if ``roles`` is malformed.
     """
 
-    def __init__(self, directory: Path, *, optional: bool = False) -> None:
+    def __init__(self, directory: Path, *, optional: bool = False, roles: str | Iterable[str] = ()) -> None:
+        self._roles = _parse_roles(roles)
         self.directory = directory
         self.optional = optional
         self._lock = threading.Lock()
         self._expiry_log_limiter = LogLimiter(interval_seconds=86_400.0)
         self._next_check_at = 0.0
         self._file_stats = _stat_files(directory)
-        self._files = _load_files(directory)
+        self._files = _load_files(directory, self._roles)
+        self._reload_error = ""
+        """The reason why the files on disk are not in use, or an empty string if they are."""
         self._diagnoses: dict[str, tuple[float, str]] = {}
         """The time and the result of the latest diagnosis of each endpoint."""
+        self._revocation_listeners: WeakSet[RevocationListener] = WeakSet()
         self.revoked: frozenset[str] = frozenset()
         """The key ids and the URIs whose certificates have been revoked."""
 
     def identify(self, der: bytes) -> Identity | None:
         """Return the identity in a DER certificate, or None if it has none. The certificate is not verified."""
-        return read_identity(der)
+        return read_identity(der, self._roles)
+
+    def is_cluster_uri(self, uri: str) -> bool:
+        """Return True if a certificate with ``uri`` would have a role in this cluster."""
+        holder = resolve_uri(uri, self._roles)
+        return holder is not None and holder[0] == self.identity.cluster
 
     def revoke(self, subjects: Iterable[str]) -> None:
         """Reject the certificates with the given key ids or URIs from now on."""
         with self._lock:
             self.revoked = self.revoked.union(subjects)
+            listeners = list(self._revocation_listeners)
+        for listener in listeners:
+            listener.enforce_revocations()
+
+    def add_revocation_listener(self, listener: RevocationListener) -> None:
+        """Notify ``listener`` after each revocation, for as long as something else keeps it alive."""
+        with self._lock:
+            self._revocation_listeners.add(listener)
 
     def is_revoked(self, identity: Identity) -> bool:
         """Return True if the key or the URI of a certificate has been revoked."""
@@ -129,8 +187,20 @@ class Tls:
 
     @property
     def seconds_left(self) -> float:
-        """The number of seconds until the certificate expires."""
+        """The number of seconds until the certificate, or one of the CAs above it, expires."""
         return self.current_files().expires_at - time.time()
+
+    @property
+    def rejection_reason(self) -> str:
+        """The reason why peers reject this process's certificate, which is expiry or revocation, or "" if none."""
+        files, now = self.current_files(), time.time()
+        if self.is_revoked(files.identity):
+            reason = f"the certificate of {files.identity} has been revoked"
+        elif now > files.expires_at:
+            reason = files.validities[0].describe_expiry(now)
+        else:
+            return ""
+        return f"{reason}; the new files were rejected: {self._reload_error}" if self._reload_error else reason
 
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the current channel credentials. The same object is returned until the files are reloaded."""
@@ -194,35 +264,43 @@ class Tls:
     def _reload_if_changed(self) -> None:
         file_stats = _stat_files(self.directory)
         if file_stats != self._file_stats:
-            try:
-                files = _load_files(self.directory)
-            except TlsError as error:
+            self._reload(file_stats)
+        now = time.time()
+        for validity in self._files.validities:
+            if now > validity.warning_at:
+                key = f"{validity} {now > validity.expires_at}"
+                self._expiry_log_limiter.log(logger, logging.WARNING, key, "%s", validity.describe_expiry(now))
+
+    def _reload(self, file_stats: list[tuple[int, int, int]]) -> None:
+        try:
+            files = _load_files(self.directory, self._roles)
+            _check_same_holder(self._files.identity, files.identity)
+        except TlsError as error:
+            if str(error) != self._reload_error:
                 logger.warning("cannot reload the TLS files, so the previous certificate stays in use: %s", error)
-            else:
-                if file_stats != _stat_files(self.directory):
-                    return  # The files are still being written.
-                self._files = files
-                logger.info("loaded a new certificate for %s", files.identity)
-            self._file_stats = file_stats
-        remaining_seconds = self._files.expires_at - time.time()
-        if remaining_seconds < EXPIRY_WARNING_SECONDS:
-            expiry_text = (
-                f"expires in {remaining_seconds / 86_400:.0f} days" if remaining_seconds > 0 else "has expired"
-            )
-            path = self.directory / CERTIFICATE_FILE
-            self._expiry_log_limiter.log(
-                logger, logging.WARNING, "expiry", "%s %s; %s", path, expiry_text, _RENEWAL_ADVICE
-            )
+            self._reload_error = str(error)
+            if isinstance(error, _NotYetValidError):
+                return  # The issuer's clock is ahead, so try again at the next check.
+        else:
+            if file_stats != _stat_files(self.directory):
+                return  # The files are still being written.
+            self._files, self._reload_error = files, ""
+            logger.info("loaded a new certificate for %s", files.identity)
+        self._file_stats = file_stats
 
 
-@cache
-def get_shared_tls(directory: Path, optional: bool) -> Tls:
+def get_shared_tls(directory: Path, optional: bool, roles: Iterable[str] = ()) -> Tls:
     """Return the process-wide :class:`Tls` instance for ``directory``.
 
     Raises:
-        TlsError: If the files are missing or invalid.
+        TlsError: If the files are missing or invalid, or if ``roles`` is malformed.
     """
-    return Tls(directory, optional=optional)
+    return _get_shared_tls(directory, optional, frozenset(roles))
+
+
+@cache
+def _get_shared_tls(directory: Path, optional: bool, roles: frozenset[str]) -> Tls:
+    return Tls(directory, optional=optional, roles=roles)
 
 
 # -- loading the files -------------------------------------------------------------------------------------------------
@@ -238,7 +316,23 @@ def _stat_files(directory: Path) -> list[tuple[int, int, int]]:
     return file_stats
 
 
-def _load_files(directory: Path) -> TlsFiles:
+def _parse_roles(entries: str | Iterable[str]) -> RoleMap:
+    try:
+        return parse_roles(entries)
+    except ValueError as error:
+        raise TlsError(f"tls_roles: {error}") from None
+
+
+def _check_same_holder(old: Identity, new: Identity) -> None:
+    # Host ids are bound to the URI, and the URI determines the cluster and the role.
+    if new.uri != old.uri:
+        raise TlsError(
+            f"the new certificate is for {new}, but this process runs as {old}; "
+            "issue one for the same URI, or restart the process"
+        )
+
+
+def _load_files(directory: Path, roles: RoleMap) -> TlsFiles:
     """Return the TLS files in ``directory`` after checking that peers would accept them.
 
     Raises:
@@ -250,23 +344,95 @@ def _load_files(directory: Path) -> TlsFiles:
             contents[name] = (directory / name).read_bytes()
         except OSError as error:
             raise TlsError(f"cannot read {directory / name}: {error.strerror}; create it with `gossiper tls`") from None
-    path = directory / CERTIFICATE_FILE
+    if b"ENCRYPTED" in contents[KEY_FILE]:
+        raise TlsError(f"{directory / KEY_FILE} is encrypted, which gRPC does not support; use `openssl pkey` on it")
+    encoded_chain, path = _load_chain(directory, contents)
+    identity = _load_identity(directory, encoded_chain, path[0], roles)
+    validities = _check_validities(directory, path)
     try:
-        certificate, der = _verify_as_peer(directory)
-    except ssl.SSLCertVerificationError as error:
-        is_expired = "expired" in error.verify_message
-        advice = _RENEWAL_ADVICE if is_expired else f"{CA_FILE} must contain the CA that issued it"
-        raise TlsError(f"peers would reject {path}: {error.verify_message}; {advice}") from None
-    identity = read_identity(der)
-    if identity is None:
-        raise TlsError(f"{path} contains no identity of the form spiffe://CLUSTER/node/HOST_ID; {_RENEWAL_ADVICE}")
+        _verify_as_peer(directory, is_server=identity.role == NODE)
+    except ssl.SSLError as error:
+        problem = getattr(error, "verify_message", error.reason)
+        if "purpose" in problem:
+            problem += "; it needs the usages `digital signature` and `client auth`, and a node also `server auth`"
+        raise TlsError(f"peers would reject {directory / CERTIFICATE_FILE}: {problem}") from None
     return TlsFiles(
         contents,
         identity,
-        ssl.cert_time_to_seconds(certificate["notAfter"]),
+        encoded_chain,
+        validities,
         grpc.ssl_channel_credentials(contents[CA_FILE], contents[KEY_FILE], contents[CERTIFICATE_FILE]),
         _make_ssl_context(directory, ssl.PROTOCOL_TLS_CLIENT),
     )
+
+
+def _load_chain(directory: Path, contents: Mapping[str, bytes]) -> tuple[str, list[x509.Certificate]]:
+    """Return the encoded chain in ``tls.crt``, and the verified path from its first certificate to a trusted CA.
+
+    Raises:
+        TlsError: If ``cryptography`` is not installed, or if the chain is invalid.
+    """
+    try:
+        from cryptography import x509  # noqa: PLC0415 - an optional dependency
+
+        from peerkit.tls.chains import PARSE_ERRORS, ChainError, encode_chain, verify_chain  # noqa: PLC0415
+    except ModuleNotFoundError:
+        raise TlsError("TLS requires the cryptography package: pip install 'gossiper[tls]'") from None
+    certificates = {}
+    for name in (CA_FILE, CERTIFICATE_FILE):
+        try:
+            certificates[name] = x509.load_pem_x509_certificates(contents[name])
+        except PARSE_ERRORS:
+            raise TlsError(f"{directory / name} does not contain valid PEM certificates") from None
+    encoded_chain = encode_chain(certificates[CERTIFICATE_FILE])
+    try:
+        return encoded_chain, verify_chain(encoded_chain, contents[CA_FILE])
+    except ChainError as error:
+        raise TlsError(f"peers would reject {directory / CERTIFICATE_FILE}: {error}") from None
+
+
+def _load_identity(directory: Path, encoded_chain: str, certificate: x509.Certificate, roles: RoleMap) -> Identity:
+    """Return the identity in this process's certificate.
+
+    Raises:
+        TlsError: If the certificate has no identity. The message says why.
+    """
+    from peerkit.tls.chains import get_uris, is_authority  # noqa: PLC0415 - requires an optional dependency
+
+    identity = read_identity(base64.b64decode(encoded_chain.partition(",")[0]), roles)
+    if identity is not None:
+        return identity
+    uris = get_uris(certificate)
+    if is_authority(certificate):
+        problem = "is a CA certificate, so its holder could give itself any role; issue it with CA:FALSE"
+    elif len(uris) != 1:
+        problem = f"must contain exactly one URI, such as spiffe://CLUSTER/node/NAME, but contains {len(uris)}"
+    else:
+        problem = f"is for {uris[0]!r}, which has no role; add '{uris[0]}=CLUSTER/ROLE' to tls_roles"
+    raise TlsError(f"{directory / CERTIFICATE_FILE} {problem}")
+
+
+def _check_validities(directory: Path, path: list[x509.Certificate]) -> tuple[_Validity, ...]:
+    """Return the validity periods of the certificates in ``path``, ordered by expiry.
+
+    Raises:
+        TlsError: If one of the certificates is not valid now.
+    """
+    validities, now = [], time.time()
+    for certificate in path:
+        issuer_label = "" if certificate is path[0] else f"the CA {certificate.subject.rfc4514_string()!r} above "
+        validity = _Validity(
+            f"{issuer_label}the certificate {directory / CERTIFICATE_FILE}",
+            certificate.not_valid_before_utc.timestamp(),
+            certificate.not_valid_after_utc.timestamp(),
+        )
+        if now > validity.expires_at:
+            raise TlsError(validity.describe_expiry(now))
+        if now < validity.starts_at:
+            start_text = format_rfc3339(validity.starts_at)
+            raise _NotYetValidError(f"{validity.label} is not valid before {start_text}; check this machine's clock")
+        validities.append(validity)
+    return tuple(sorted(validities, key=lambda validity: validity.expires_at))
 
 
 def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
@@ -277,6 +443,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(protocol)
     context.set_alpn_protocols(["h2"])
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate in ca.crt is trusted without its root.
     try:
         context.load_verify_locations(directory / CA_FILE)
     except ssl.SSLError:
@@ -289,17 +456,18 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     return context
 
 
-def _verify_as_peer(directory: Path) -> tuple[dict[str, Any], bytes]:
-    """Return the decoded and the DER certificate after verifying it with an in-memory TLS handshake.
+def _verify_as_peer(directory: Path, *, is_server: bool) -> None:
+    """Verify the certificate in an in-memory TLS handshake, as a client's and, if ``is_server``, as a server's.
 
     Raises:
         TlsError: If a file is invalid.
-        SSLCertVerificationError: If the peer rejects the certificate.
+        SSLError: If the peer rejects the certificate.
     """
     client_context, server_context = (
         _make_ssl_context(directory, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
     )
-    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE  # Only the server side verifies.
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
     server_context.verify_mode = ssl.CERT_REQUIRED
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client, server = (
@@ -309,7 +477,6 @@ def _verify_as_peer(directory: Path) -> tuple[dict[str, Any], bytes]:
     for ssl_object in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             ssl_object.do_handshake()
-    return server.getpeercert() or {}, server.getpeercert(binary_form=True) or b""
 
 
 def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:

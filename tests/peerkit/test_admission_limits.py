@@ -101,7 +101,7 @@ class Server:
     def __init__(self) -> None:
         self.malformed: list[str] = []
         self.calls: list[Call] = []
-        self.interceptor = AdmissionInterceptor(20, "shop", ["node"], self.malformed.append)
+        self.interceptor = AdmissionInterceptor(20, None, self.malformed.append)
 
     async def find(self, method: str) -> Any:
         async def continuation(details: Any) -> Any:
@@ -179,15 +179,11 @@ async def test_requests_and_responses_pass_through(server: Server) -> None:
 
 
 @EVERY_METHOD
-@pytest.mark.parametrize("identity", [b"spiffe://bank/node/a", b"spiffe://shop/client/a", b"localhost"])
 @with_server
-async def test_unauthorized_caller_is_rejected_before_its_message_is_read(
-    server: Server, method: str, identity: bytes
-) -> None:
-    call = await server.start("1:1", make_message(), method=method, identity=identity)
+async def test_server_without_tls_rejects_a_certificate_before_reading(server: Server, method: str) -> None:
+    call = await server.start("1:1", make_message(), method=method, identity=b"spiffe://shop/node/a")
     assert (call.status, call.has_read) == (StatusCode.PERMISSION_DENIED, False)
-    assert "spiffe://shop/node/..." in call.details
-    assert "None" not in call.details
+    assert "new_server" in call.details
 
 
 @EVERY_METHOD
@@ -360,8 +356,3 @@ async def test_caller_that_disconnects_cancels_the_call(server: Server) -> None:
     call.incoming.put_nowait(make_message())
     await settle()
     assert call.task.cancelled()
-
-
-@with_server
-async def test_authorized_caller_is_admitted(server: Server) -> None:
-    assert await server.complete("1:1", make_message(), identity=b"spiffe://shop/node/a") is StatusCode.OK

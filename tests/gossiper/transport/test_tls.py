@@ -145,7 +145,7 @@ async def test_heartbeat_stream_requires_the_certificate_of_its_sender(authority
         assert await read_first_heartbeat(authority.issue("b")) == "OK"
     finally:
         await server.stop(0)
-    assert [request.sender.host_id for request in requests] == [Tls(authority.directory / "b").identity.name]
+    assert [request.sender.identity for request in requests] == [Tls(authority.directory / "b").identity]
 
 
 async def test_certificate_problems_are_reported_at_startup(
