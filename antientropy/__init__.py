@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
     from antientropy.stores.template import BaseRowReader, BaseRowStore, RowHeader, StoreTransaction
-    from peerkit.rpc.channels import new_server
+    from peerkit.rpc.channels import Channels, listen, new_server
 
 __all__ = [
     "CLOSED_BUCKETS_KEY",
@@ -91,6 +91,7 @@ __all__ = [
     "BaseRowStore",
     "ChangeListener",
     "Changes",
+    "Channels",
     "ClusterError",
     "ConfigError",
     "EnforcedWatermarks",
@@ -150,6 +151,7 @@ __all__ = [
     "WriteRejectedError",
     "check_metadata",
     "check_row",
+    "listen",
     "new_server",
     "partition_of",
     "row_digest",
@@ -184,7 +186,7 @@ _NAMES_BY_MODULE = {
     ".stores.memory": "MemoryRowStore",
     ".stores.template": "BaseRowReader BaseRowStore RowHeader StoreTransaction",
     ".rpc.throttle": "Throttle",
-    "peerkit.rpc.channels": "new_server",
+    "peerkit.rpc.channels": "Channels listen new_server",
 }
 _MODULES_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}
 

@@ -28,6 +28,7 @@ from antientropy.coordinator.context import RepairContext
 from antientropy.coordinator.coordinator import RepairCoordinator, RepairedCallback
 from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import (
+    ConfigError,
     RepairRequestError,
     RepairRunningError,
     ServiceStoppedError,
@@ -44,15 +45,19 @@ from antientropy.replica.indexed import Replica, in_thread
 from antientropy.rpc.throttle import Throttle
 from antientropy.rpc.transport import GrpcTransport, PeerTransport, register
 from antientropy.stores.base import RowStore
-from peerkit.tls.migration import warn_while_tls_is_optional
 from peerkit.rpc.admission import require_tls
+from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
+from peerkit.tls.migration import warn_while_tls_is_optional
+from peerkit.tls.preflight import PlaintextPeerError, PreflightError, verify_server
 from peerkit.tracing import span
 
 #: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
 #: second, or a few seconds under a steady write load.
 _OVERLAP_WAIT_SECONDS_MAX: Final = 30.0
 _OVERLAP_POLL_SECONDS: Final = 0.02
+#: The deadline for checking at the start that the local port uses TLS.
+_PORT_CHECK_SECONDS: Final = 1.0
 
 
 class RepairService:
@@ -154,6 +159,7 @@ class RepairService:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._warning_task: asyncio.Task[None] | None = None
         self._is_started = False
+        self._checks_port = transport is None
 
     # --- lifecycle ---
 
@@ -169,9 +175,15 @@ class RepairService:
         register(require_tls(server, self._tls, (NODE,), lambda _peer: self.config.tls_optional), self.peer_service)
 
     async def start(self) -> None:
-        """Load the repair history and start the background tasks, so that repairs can run. This is idempotent."""
+        """Load the repair history and start the background tasks, so that repairs can run. This is idempotent.
+
+        Raises:
+            ConfigError: ``config.tls`` is set, but peers would reject the certificate or the port is plaintext.
+        """
         if self._is_started:
             return
+        if self._tls is not None and self._checks_port:
+            await _check_local_port(self._tls, self._membership.local_endpoint)
         self._is_started = True
         await in_thread(self._executor, self._history.load)
         await self._maintenance.start()
@@ -446,6 +458,26 @@ class RepairService:
         return bool(self.peer_service.session_count) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
+
+
+async def _check_local_port(tls: Tls, endpoint: str) -> None:
+    """Connect to the local endpoint as a peer would. A port that is not reachable from here cannot be checked.
+
+    Raises:
+        ConfigError: Peers would not be able to call this node over TLS.
+    """
+    if tls.identity.role != NODE or not tls.identity.covers_host(endpoint.rpartition(":")[0]):
+        hosts = ", ".join(tls.identity.hosts) or "no host"
+        raise ConfigError([f"tls: expected a node certificate for {endpoint}, got {tls.identity} for {hosts}"])
+    try:
+        await verify_server(tls, endpoint, _PORT_CHECK_SECONDS)
+    except PlaintextPeerError:
+        advice = (
+            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = config.credentials()"
+        )
+        raise ConfigError([f"tls is set, but {endpoint} is a plaintext port; {advice}"]) from None
+    except PreflightError:
+        pass  # The server may not have been started yet.
 
 
 def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:

@@ -26,6 +26,7 @@ import grpc.aio
 from antientropy import (
     VALUE_BYTES_MAX,
     AntiEntropyError,
+    Channels,
     LmdbRowStore,
     RepairConfig,
     Row,
@@ -37,8 +38,6 @@ from gossiper import AsyncGossiper, GossipConfig, GossipError
 
 CALL_SECONDS_MAX = 5.0
 HEADER = struct.Struct(">Q?H")  # The version, the tombstone flag and the length of the key.
-# By default, gRPC waits up to two minutes before it reconnects to a node that has restarted.
-CHANNEL_OPTIONS = [("grpc.max_reconnect_backoff_ms", 1000), ("grpc.enable_http_proxy", 0)]
 
 
 def version_at(seconds: float) -> int:
@@ -99,8 +98,7 @@ class Coordinator:
 
     def __init__(self, node: ShardedNode) -> None:
         self.node = node
-        self._tls = node.gossiper.config.credentials()
-        self._channels: dict[tuple[str, object], grpc.aio.Channel] = {}
+        self._channels = Channels(node.gossiper.config.credentials())  # With TLS, it verifies each peer.
 
     async def write(self, row: Row) -> None:
         check_row(row)
@@ -122,21 +120,17 @@ class Coordinator:
 
     async def _call(self, endpoint: str, method: str, request: bytes) -> bytes | str:
         """Return the reply of a replica, or the reason why there is none."""
-        credentials = None if self._tls is None else self._tls.credentials()  # A renewal changes them.
-        if (endpoint, credentials) not in self._channels:
-            self._channels[endpoint, credentials] = (
-                grpc.aio.insecure_channel(endpoint, CHANNEL_OPTIONS)
-                if credentials is None
-                else grpc.aio.secure_channel(endpoint, credentials, CHANNEL_OPTIONS)
-            )
-        call: Any = self._channels[endpoint, credentials].unary_unary(f"/store.Replica/{method}")
+
+        def send(channel: Any, seconds: float) -> Any:
+            return channel.unary_unary(f"/store.Replica/{method}")(request, timeout=seconds)
+
         try:
-            return bytes(await call(request, timeout=CALL_SECONDS_MAX))
+            return bytes(await self._channels.call(endpoint, send, CALL_SECONDS_MAX))
         except grpc.aio.AioRpcError as error:
             return f"{endpoint}: {error.details()}"
 
     async def close(self) -> None:
-        await asyncio.gather(*(channel.close() for channel in self._channels.values()))
+        await self._channels.close()
 
     def register(self, server: grpc.aio.Server) -> None:
         methods = {"Write": self._handle_write, "Read": self._handle_read}

@@ -9,6 +9,8 @@
 ``srv:_gossip._tcp.app``   every target of the SRV records, resolved to its A and AAAA records, with the record's port
 =========================  ===========================================================================================
 
+With TLS, a seed from DNS needs a certificate for the name that was resolved, because its address may change.
+
 Each source is reloaded atomically. If a file has an invalid line or a name fails to resolve, the error is logged and
 the source keeps its previous seeds.
 
@@ -23,7 +25,7 @@ import logging
 import math
 import re
 import stat
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -56,7 +58,8 @@ _REPORTED_BAD_LINES_MAX: Final = 10
 _SOURCE_PREFIXES: Final = ("file:", "dns:", "srv:")
 _SRV_NAME_PATTERN: Final = re.compile(r"(_[a-z0-9-]{1,62}\._(?:tcp|udp))\.(.+)")
 
-#: A function that reads seeds from a file or from DNS, and raises SeedError on failure.
+#: A function that reads seeds from a file or from DNS, and raises SeedError on failure. DNS sources return a
+#: mapping from each seed to the names that it was resolved from.
 _SourceReader = Callable[[], Awaitable[Iterable[str]]]
 
 
@@ -97,6 +100,7 @@ class Seeds:
         self._sources: dict[str, _SourceReader] = {}
         self._seeds_by_entry: dict[str, tuple[str, ...]] = {}
         """The current seeds of each entry, in configuration order."""
+        self._names_by_entry: dict[str, Mapping[str, tuple[str, ...]]] = {}
         for entry, parsed in parse_entries(entries).items():
             if isinstance(parsed, tuple):
                 self._seeds_by_entry[entry] = parsed
@@ -115,6 +119,10 @@ class Seeds:
     def has_sources(self) -> bool:
         """Whether any entry is a file or a DNS name, so that a reload can change the seeds."""
         return bool(self._sources)
+
+    def get_names(self, endpoint: str) -> list[str]:
+        """Return the DNS names from which the seed ``endpoint`` was resolved. Other endpoints have none."""
+        return [name for names in self._names_by_entry.values() for name in names.get(endpoint, ())]
 
     async def run(self, is_alone: Callable[[], bool] | None = None) -> None:
         """Reload the sources periodically until the task is canceled.
@@ -167,7 +175,8 @@ class Seeds:
     async def _reload_source(self, entry: str) -> str:
         """Reload one source. Return an error message, or an empty string on success."""
         try:
-            seeds = tuple(dict.fromkeys(await self._sources[entry]()))
+            result = await self._sources[entry]()
+            seeds = tuple(dict.fromkeys(result))
         except SeedError as error:
             return f"{entry}: {error}"
         except Exception as error:
@@ -177,6 +186,7 @@ class Seeds:
         if len(seeds) > SEEDS_MAX:
             return f"{entry}: got {len(seeds)} seeds, but at most {SEEDS_MAX} are allowed"
         self._seeds_by_entry[entry] = seeds
+        self._names_by_entry[entry] = result if isinstance(result, Mapping) else {}
         return ""
 
 
@@ -281,7 +291,7 @@ def _parse_seed_file(path: Path) -> list[str]:
     return seeds
 
 
-async def _look_up(name: str, port: int | None) -> list[str]:
+async def _look_up(name: str, port: int | None) -> Mapping[str, tuple[str, ...]]:
     from gossiper.seeds_dns import look_up  # noqa: PLC0415 - dnspython takes a tenth of a second to import
 
     return await look_up(name, port)

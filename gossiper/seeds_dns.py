@@ -28,9 +28,10 @@ SRV_TARGETS_MAX: Final = 512
 _CONCURRENT_LOOKUPS_MAX: Final = 16
 
 
-async def look_up(name: str, port: int | None) -> list[str]:
+async def look_up(name: str, port: int | None) -> dict[str, tuple[str, ...]]:
     """Return the endpoints for ``name`` from its A and AAAA records, or from its SRV records if ``port`` is None.
 
+    Each endpoint is mapped to the host names that its certificate may have: ``name``, or the SRV target and domain.
     Names without a trailing dot are also tried with the system's search domains.
 
     Raises:
@@ -44,7 +45,8 @@ async def look_up(name: str, port: int | None) -> list[str]:
             resolver.timeout = DNS_TIMEOUT_SECONDS / _QUERY_ATTEMPTS
             if port is None:
                 return await _resolve_srv(resolver, name)
-            return [format_endpoint(address, port) for address in await _resolve_addresses(resolver, name)]
+            addresses = await _resolve_addresses(resolver, name)
+            return {format_endpoint(address, port): (name.removesuffix("."),) for address in addresses}
     except TimeoutError:
         raise SeedError(f"no response from the name server within {DNS_TIMEOUT_SECONDS:g} s") from None
     except (DNSException, OSError) as error:
@@ -62,7 +64,7 @@ async def _resolve_addresses(resolver: Resolver, name: dns.name.Name | str) -> l
     return [str(address) for address in sorted(addresses, key=lambda a: (a.version, int(a)))]
 
 
-async def _resolve_srv(resolver: Resolver, name: str) -> list[str]:
+async def _resolve_srv(resolver: Resolver, name: str) -> dict[str, tuple[str, ...]]:
     """Return the endpoints in the SRV records of ``name``, ordered by priority and then by weight."""
     answer = await resolver.resolve(name, "SRV", search=True)
     records = sorted(answer, key=lambda record: (record.priority, -record.weight, record.target, record.port))
@@ -82,13 +84,16 @@ async def _resolve_srv(resolver: Resolver, name: str) -> list[str]:
             except (DNSException, OSError, SeedError) as error:
                 return SeedError(f"target {target}: {_describe_error(error)}")
 
-    endpoints: list[str] = []
+    endpoints: dict[str, tuple[str, ...]] = {}
+    domain = name.split(".", 2)[2].removesuffix(".")
     answers = dict(zip(targets, await asyncio.gather(*map(resolve_target, targets)), strict=True))
     for record in records:
         result = answers[record.target]
         if isinstance(result, SeedError):
             raise result
-        endpoints += [format_endpoint(address, record.port) for address in result]
+        for address in result:
+            endpoint = format_endpoint(address, record.port)
+            endpoints[endpoint] = (*endpoints.get(endpoint, (domain,)), record.target.to_text(omit_final_dot=True))
     return endpoints
 
 

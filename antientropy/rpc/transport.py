@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import Channels
+from peerkit.rpc.channels import Channels, is_cancelling
 from peerkit.tls.credentials import Tls
 
 #: The full name of the gRPC service in ``repair.proto``.
@@ -244,12 +244,14 @@ class GrpcConnection:
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
         """Send one request and return the response."""
+
+        def send(channel: grpc.aio.Channel, seconds: float) -> Any:
+            return self._make_stub(method, channel.unary_unary)(request, timeout=seconds)
+
         with _translate_errors():
-            channel = await self._channels.get(self._endpoint)
-            call = self._make_stub(method, channel.unary_unary)(request, timeout=timeout_seconds)
             # If the caller is cancelled, let the call run until its deadline, because grpc.aio leaks cancelled calls
             # (https://github.com/grpc/grpc/issues/43360).
-            task = asyncio.ensure_future(call)
+            task = asyncio.create_task(self._channels.call(self._endpoint, send, timeout_seconds))
             # Nobody awaits an abandoned call, so asyncio would log its failure as an unhandled error.
             task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
             return cast("Message", await asyncio.shield(task))
@@ -259,7 +261,7 @@ class GrpcConnection:
     ) -> AsyncGenerator[Message, None]:
         """Send one request and yield the responses."""
         with _translate_errors(message_timeout_seconds):
-            channel = await self._channels.get(self._endpoint)
+            channel = await self._channels.get(self._endpoint, min(timeout_seconds, message_timeout_seconds))
             call = self._make_stub(method, channel.unary_stream)(request, timeout=timeout_seconds)
             try:
                 while True:
@@ -276,7 +278,7 @@ class GrpcConnection:
     ) -> Message:
         """Send a stream of requests and return the response."""
         with _translate_errors(message_timeout_seconds):
-            channel = await self._channels.get(self._endpoint)
+            channel = await self._channels.get(self._endpoint, min(timeout_seconds, message_timeout_seconds))
             call = self._make_stub(method, channel.stream_unary)(timeout=timeout_seconds)
             try:
                 async for request in requests:
@@ -316,6 +318,11 @@ def _translate_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
         raise CallError(
             grpc.StatusCode.DEADLINE_EXCEEDED, f"the stream made no progress for {message_timeout_seconds:g} s"
         ) from error
+    except asyncio.CancelledError:
+        if is_cancelling():
+            raise
+        detail = "the channel was closed, because the peer has been revoked or this node is stopping"
+        raise CallError(grpc.StatusCode.UNAVAILABLE, detail) from None
     except grpc.aio.UsageError as error:
         # The channel was closed while the call was in progress.
         raise CallError(grpc.StatusCode.UNAVAILABLE, str(error)) from error

@@ -13,9 +13,7 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 import asyncio
 import errno
 import os
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -33,11 +31,12 @@ from gossiper.v1 import gossip_pb2
 from peerkit.rpc.admission import REVOCATION_METHOD, get_caller_identity, get_peer_host
 from peerkit.rpc.channels import (
     CONNECTION_AGE_OPTIONS,
+    Channels,
     ListenError,
     PortInUseError,
+    is_cancelling,
     listen,
     new_server,
-    open_channel,
     stop_server,
 )
 from peerkit.rpc.safe_parse import parse
@@ -106,6 +105,9 @@ _REJECTION_STATUSES: Final = {
     grpc.StatusCode.PERMISSION_DENIED,
     grpc.StatusCode.UNAUTHENTICATED,
 }
+#: The statuses after which the channel is closed, because the address may belong to another node now. A disconnected
+#: channel would also keep reconnecting. After a timeout it is kept, because it may be ready in time for the next call.
+_RECONNECT_STATUSES: Final = {grpc.StatusCode.UNAVAILABLE, *_REJECTION_STATUSES}
 
 
 if TYPE_CHECKING:  # These classes are generic only in the type stubs.
@@ -115,12 +117,12 @@ if TYPE_CHECKING:  # These classes are generic only in the type stubs.
 _T = TypeVar("_T")
 
 
-@dataclass(slots=True)
 class _PeerChannel:
-    credentials: grpc.ChannelCredentials | None
-    channel: grpc.aio.Channel
-    calls: dict[str, _Call]
-    active_calls: int = 0
+    """A channel to a peer, and the methods that have been called on it."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.channel = channel
+        self.calls: dict[str, _Call] = {}
 
 
 class _ServedStream:
@@ -149,6 +151,8 @@ class GrpcTransport:
         tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
         get_revocations: A function that returns the signed revocation lists that peers may fetch.
         channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
+        get_aliases: A function that returns the DNS names from which a seed's address was resolved. The certificate
+            of the seed may be valid for one of them instead of the address.
     """
 
     def __init__(
@@ -160,6 +164,7 @@ class GrpcTransport:
         tls: Tls | None = None,
         get_revocations: Callable[[], Sequence[str]] = tuple,
         channels_max: int = limits.CHANNELS_MAX,
+        get_aliases: Callable[[str], Sequence[str]] = lambda _endpoint: (),
     ) -> None:
         self._listen = listen
         self._metrics = metrics
@@ -168,9 +173,10 @@ class GrpcTransport:
         self._tls = tls
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
         self._get_revocations = get_revocations
-        self._channels_max = channels_max
         self._server: grpc.aio.Server | None = None
-        self._peers: OrderedDict[str, _PeerChannel] = OrderedDict()
+        self._channels = Channels(
+            tls, _PeerChannel, channels_max=channels_max, get_aliases=get_aliases, **_CHANNEL_OPTIONS
+        )
         self.cut_off = False
         """Whether a network outage is being simulated. While True, no messages are sent or received."""
         self._running = False
@@ -234,11 +240,10 @@ class GrpcTransport:
         for call in self._watch_calls:
             call.cancel()
         async with self._stop_lock:
-            shutdowns = [entry.channel.close(grace_seconds) for entry in self._peers.values()]
+            shutdowns = [self._channels.close(grace_seconds)]
             if self._server is not None:
                 shutdowns.append(stop_server(self._server, grace_seconds))
             await asyncio.gather(*shutdowns)
-            self._peers.clear()
             self._metrics.set("gossiper_channels", 0)
 
     # -- sending -----------------------------------------------------------------------------------------------------
@@ -247,7 +252,7 @@ class GrpcTransport:
         """Send ``request`` to ``peer`` and return the reply. Close the channel if the reply names another sender."""
 
         async def transmit(kind: str, data: bytes) -> bytes:
-            reply_data = await self._call(peer, partial(_call_unary, kind, data, timeout_seconds), timeout_seconds)
+            reply_data = await self._call(peer, partial(_call_unary, kind, data), timeout_seconds)
             # If the deadline expires just as the reply arrives, grpcio 1.86 can skip decompression and still report OK.
             if reply_data.startswith(_GZIP_MAGIC):
                 raise TransportError(f"the reply from {peer} arrived as the deadline expired", reason="deadline")
@@ -263,10 +268,12 @@ class GrpcTransport:
     ) -> None:
         """Open a heartbeat stream on the channel to ``peer``, and pass each message to ``on_heartbeat``."""
 
-        async def read_stream(data: bytes, on_message: Callable[[bytes], None], entry: _PeerChannel) -> None:
+        async def read_stream(
+            data: bytes, on_message: Callable[[bytes], None], entry: _PeerChannel, seconds: float
+        ) -> None:
             method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes]
             method = entry.channel.unary_stream(f"/{_SERVICE_NAME}/{_WATCH_METHOD}")
-            call = method(data, timeout=timeout_seconds)
+            call = method(data, timeout=seconds)
             self._watch_calls.add(call)
             message_count = 0
             try:
@@ -292,9 +299,9 @@ class GrpcTransport:
             TransportError: If the call fails or the reply is malformed.
         """
 
-        def call(entry: _PeerChannel) -> Awaitable[bytes]:
+        def call(entry: _PeerChannel, seconds: float) -> Awaitable[bytes]:
             method: _Call = entry.channel.unary_unary(REVOCATION_METHOD)
-            return method(b"", timeout=timeout_seconds)
+            return method(b"", timeout=seconds)
 
         data = await self._call(peer, call, timeout_seconds)
         try:
@@ -310,71 +317,30 @@ class GrpcTransport:
 
     async def disconnect(self, peer: str) -> None:
         """Close the channel to ``peer`` once its calls have finished. The next call resolves the host name again."""
-        entry = self._peers.pop(peer, None)
-        self._metrics.set("gossiper_channels", len(self._peers))
-        if entry is not None and not entry.active_calls:
-            await entry.channel.close()
+        self._channels.forget(peer)
+        self._metrics.set("gossiper_channels", len(self._channels.endpoints))
 
-    async def _call(self, peer: str, call: Callable[[_PeerChannel], Awaitable[_T]], timeout_seconds: float) -> _T:
+    async def _call(
+        self, peer: str, call: Callable[[_PeerChannel, float], Awaitable[_T]], timeout_seconds: float
+    ) -> _T:
         """Run ``call`` on the channel to ``peer``, which stays open meanwhile, and translate its errors."""
-        credentials = None if self._tls is None else await self._tls.credentials_for(peer)
-        existing_entry = self._peers.get(peer)
-        if existing_entry is not None and existing_entry.credentials is not credentials:
-            await self.disconnect(peer)
         if not self._running:
             raise TransportError("this node is not running", reason="unavailable", retriable=False)
         if self.cut_off:
             await asyncio.sleep(timeout_seconds)
             raise TransportError(f"the request to {peer} timed out", reason="deadline", retriable=True)
-        entry = self._get_channel(peer, credentials)
-        entry.active_calls += 1
         try:
-            return await call(entry)
+            return await self._channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
         except grpc.aio.AioRpcError as error:
-            # Keep the channel after a timeout, because a slow connection may be ready in time for the next call.
-            is_unavailable = error.code() is grpc.StatusCode.UNAVAILABLE
-            if (is_unavailable or error.code() in _REJECTION_STATUSES) and self._peers.get(peer) is entry:
-                # The address may belong to another node now. Also, a disconnected channel keeps trying to reconnect,
-                # even if the peer is never called again.
-                del self._peers[peer]
-                self._metrics.set("gossiper_channels", len(self._peers))
-            details = error.details() or ""
-            if is_unavailable and self._tls is not None:
-                details = await asyncio.to_thread(self._tls.explain_failure, peer) or details
-            raise _make_transport_error(peer, error.code(), details) from None
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if self._running or (task is not None and task.cancelling()):
+            raise _make_transport_error(peer, error.code(), error.details() or "") from None
+        except (asyncio.CancelledError, grpc.aio.UsageError):
+            if self._running or is_cancelling():
                 raise
             # The caller was not cancelled. Instead, stop() closed the channel during the call.
             detail = f"this node stopped during a request to {peer}"
             raise TransportError(detail, reason="unavailable", retriable=False) from None
         finally:
-            entry.active_calls -= 1
-            if not entry.active_calls and self._peers.get(peer) is not entry:
-                await entry.channel.close()
-            await self._close_surplus_channels()
-
-    def _get_channel(self, peer: str, credentials: grpc.ChannelCredentials | None) -> _PeerChannel:
-        """Return the channel to ``peer``, opening it if necessary, and mark it as the most recently used."""
-        entry = self._peers.get(peer)
-        if entry is None:
-            channel = open_channel(peer, credentials, **_CHANNEL_OPTIONS)
-            entry = self._peers[peer] = _PeerChannel(credentials, channel, {})
-            self._metrics.set("gossiper_channels", len(self._peers))
-        self._peers.move_to_end(peer)
-        return entry
-
-    async def _close_surplus_channels(self) -> None:
-        """Close the least recently used idle channels if the number of channels exceeds the limit."""
-        surplus_count = len(self._peers) - self._channels_max
-        if surplus_count <= 0:
-            return
-        idle_peers = [peer for peer, entry in self._peers.items() if not entry.active_calls][:surplus_count]
-        surplus_channels = [self._peers.pop(peer).channel for peer in idle_peers]
-        self._metrics.set("gossiper_channels", len(self._peers))
-        for channel in surplus_channels:
-            await channel.close()
+            self._metrics.set("gossiper_channels", len(self._channels.endpoints))
 
     # -- receiving ---------------------------------------------------------------------------------------------------
 
@@ -434,7 +400,7 @@ class GrpcTransport:
         return host if caller is None else f"{host} ({caller.name})", caller
 
 
-def _call_unary(kind: str, data: bytes, timeout_seconds: float, entry: _PeerChannel) -> Awaitable[bytes]:
+def _call_unary(kind: str, data: bytes, entry: _PeerChannel, timeout_seconds: float) -> Awaitable[bytes]:
     if kind not in entry.calls:
         entry.calls[kind] = entry.channel.unary_unary(f"/{_SERVICE_NAME}/{_METHOD_BY_KIND[kind]}")
     return entry.calls[kind](data, timeout=timeout_seconds, compression=_choose_compression(data))

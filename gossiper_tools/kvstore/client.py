@@ -6,11 +6,11 @@ A client connects to a single node, and any node can coordinate any request. Bot
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import grpc
 
@@ -19,6 +19,7 @@ from gossiper_tools.kvstore.errors import InvalidRequestError
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from gossiper_tools.kvstore.wire import check_key, check_mutations, error_from_rpc
+from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, merge_options
 from peerkit.tls.credentials import Tls, TlsError
 
@@ -89,9 +90,9 @@ def _build_channel_options(timeout_seconds: float) -> dict[str, int]:
     }
 
 
-def _load_tls(directory: str | Path | None) -> Tls | None:
+def _load_tls(directory: str | Path | None, roles: str | Iterable[str]) -> Tls | None:
     try:
-        return None if directory is None else Tls(Path(directory))
+        return None if directory is None else Tls(Path(directory), roles=roles)
     except TlsError as error:
         raise InvalidRequestError(str(error)) from None
 
@@ -120,6 +121,8 @@ class KeyValueClient:
             is unresponsive for this long plus 10 seconds.
         tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
             connection is not encrypted.
+        tls_roles: The roles of SPIFFE ids that another tool chose, as ``URI=CLUSTER/ROLE`` entries. They must include
+            the ids of this client and of the nodes.
 
     Raises:
         InvalidRequestError: The certificate cannot be loaded.
@@ -135,28 +138,18 @@ class KeyValueClient:
     """
 
     def __init__(
-        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: str | Path | None = None
+        self,
+        address: str,
+        *,
+        timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT,
+        tls: str | Path | None = None,
+        tls_roles: str | Iterable[str] = (),
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        self._tls = _load_tls(tls)
-        self._credentials: grpc.ChannelCredentials | None = None
-        self._connect()
-
-    def _connect(self) -> None:
-        options = merge_options(CHANNEL_OPTIONS, **_build_channel_options(self._timeout_seconds))
-        if self._tls is None:
-            self._channel = grpc.insecure_channel(self.address, options=options)
-        else:
-            self._credentials = self._tls.credentials()
-            self._channel = grpc.secure_channel(self.address, self._credentials, options=options)
-        self._current_stub = pb_grpc.KeyValueServiceStub(self._channel)
-
-    @property
-    def _stub(self) -> pb_grpc.KeyValueServiceStub:
-        if self._tls is not None and self._tls.credentials() is not self._credentials:
-            self._connect()  # Calls in progress in other threads finish on the old channel.
-        return self._current_stub
+        options = merge_options(CHANNEL_OPTIONS, **_build_channel_options(timeout_seconds))
+        self._channel = open_blocking_channel(address, _load_tls(tls, tls_roles), options)
+        self._stub = pb_grpc.KeyValueServiceStub(self._channel)
 
     def __enter__(self) -> Self:
         """Return the client. It connects on the first request."""
@@ -290,6 +283,8 @@ class AsyncKeyValueClient:
             is unresponsive for this long plus 10 seconds.
         tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
             connection is not encrypted.
+        tls_roles: The roles of SPIFFE ids that another tool chose, as ``URI=CLUSTER/ROLE`` entries. They must include
+            the ids of this client and of the nodes.
 
     Raises:
         InvalidRequestError: The certificate cannot be loaded.
@@ -315,11 +310,17 @@ class AsyncKeyValueClient:
     """
 
     def __init__(
-        self, address: str, *, timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT, tls: str | Path | None = None
+        self,
+        address: str,
+        *,
+        timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT,
+        tls: str | Path | None = None,
+        tls_roles: str | Iterable[str] = (),
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        self._stubs = Channels(_load_tls(tls), pb_grpc.KeyValueServiceStub, **_build_channel_options(timeout_seconds))
+        credentials = _load_tls(tls, tls_roles)
+        self._stubs = Channels(credentials, pb_grpc.KeyValueServiceStub, **_build_channel_options(timeout_seconds))
 
     async def __aenter__(self) -> Self:
         """Return the client. It connects on the first request."""
@@ -378,11 +379,8 @@ class AsyncKeyValueClient:
             NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was written.
             KvStoreError: The write failed or timed out. It may still take effect.
         """
-        request = _build_write_request(mutations)
-        with _translate_errors(self.address):
-            stub = await self._stubs.get(self.address)
-            reply: pb.WriteResponse = await stub.Write(request, timeout=self._timeout_seconds)
-            return reply.last_version
+        reply: pb.WriteResponse = await self._call("Write", _build_write_request(mutations))
+        return reply.last_version
 
     async def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
         """Read the newest value of a key.
@@ -397,10 +395,7 @@ class AsyncKeyValueClient:
         Raises:
             KvStoreError: The key is invalid, or the read failed or timed out.
         """
-        request = _build_get_request(key, consistency)
-        with _translate_errors(self.address):
-            stub = await self._stubs.get(self.address)
-            return _parse_get_response(key, await stub.Get(request, timeout=self._timeout_seconds))
+        return _parse_get_response(key, await self._call("Get", _build_get_request(key, consistency)))
 
     async def scan(
         self,
@@ -424,11 +419,20 @@ class AsyncKeyValueClient:
             KvStoreError: The scan failed or timed out.
         """
         request = _build_scan_request(rows_max, consistency, include_tombstones)
+
+        async def start(stub: Any, _seconds: float) -> tuple[Any, Any]:
+            call = stub.Scan(request, timeout=SCAN_SECONDS_MAX)
+            return call, await call.read()
+
         with _translate_errors(self.address):
-            stub = await self._stubs.get(self.address)
-            async for reply in stub.Scan(request, timeout=SCAN_SECONDS_MAX):
-                for row in reply.rows:
-                    yield _row_from_pb(row)
+            call, reply = await self._stubs.call(self.address, start, self._timeout_seconds)
+            try:
+                while reply is not grpc.aio.EOF:
+                    for row in reply.rows:
+                        yield _row_from_pb(row)
+                    reply = await call.read()
+            finally:
+                call.cancel()
 
     async def describe(self) -> pb.DescribeNodeResponse:
         """Fetch the node's row counts and its view of the replicas.
@@ -439,8 +443,13 @@ class AsyncKeyValueClient:
         Raises:
             KvStoreError: The node is unreachable or no longer serves clients.
         """
-        request = pb.DescribeNodeRequest()
+        reply: pb.DescribeNodeResponse = await self._call("DescribeNode", pb.DescribeNodeRequest())
+        return reply
+
+    async def _call(self, method: str, request: object) -> Any:
         with _translate_errors(self.address):
-            stub = await self._stubs.get(self.address)
-            reply: pb.DescribeNodeResponse = await stub.DescribeNode(request, timeout=self._timeout_seconds)
-            return reply
+            return await self._stubs.call(
+                self.address,
+                lambda stub, seconds: getattr(stub, method)(request, timeout=seconds),
+                self._timeout_seconds,
+            )

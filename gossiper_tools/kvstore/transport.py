@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from gossiper_tools.kvstore.errors import UnreachableError
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from gossiper_tools.kvstore.wire import error_from_rpc
-from peerkit.rpc.channels import Channels
+from peerkit.rpc.channels import Channels, is_cancelling
 from peerkit.tls.credentials import Tls
 
 
@@ -37,12 +37,13 @@ class ReplicaTransport:
             asyncio.CancelledError: The calling task was canceled.
         """  # noqa: DOC501 - ruff mistakes the factory function for an exception
         try:
-            return await getattr(await self._stubs.get(endpoint), method)(request, timeout=timeout_seconds)
+            return await self._stubs.call(
+                endpoint, lambda stub, seconds: getattr(stub, method)(request, timeout=seconds), timeout_seconds
+            )
         except grpc.aio.AioRpcError as error:
             raise error_from_rpc(endpoint, error) from None
         except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():
+            if is_cancelling():
                 raise
             # The task itself was not canceled. gRPC also raises CancelledError if the channel is closed during a call.
             raise UnreachableError(f"the call was interrupted because the connection to {endpoint} was reset") from None

@@ -13,14 +13,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 
+import click
 import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub, RingAdminServiceStub
+from gossiper.core.endpoints import canonical_endpoint
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
 from gossiper_tools.nodetool.render import to_single_line
+from peerkit.logs import escape_unprintable
+from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import describe_connection_error
 from peerkit.rpc.unix_socket import is_listening, socket_path
 from peerkit.tls.credentials import Tls, TlsError
@@ -59,10 +63,17 @@ class NodeClient:
     :class:`UnsupportedServiceError` if it lacks the service, and :class:`NodetoolError` if it reports a failure.
     """
 
-    def __init__(self, host: str, port: int, timeout_seconds: float, tls: Path | None = None) -> None:
+    def __init__(
+        self, host: str, port: int, timeout_seconds: float, tls: Path | None = None, tls_roles: str = ""
+    ) -> None:
         path = socket_path(port)
-        use_unix_socket = not host and is_listening(path)
-        self._tls = tls
+        try:
+            use_unix_socket = not host and is_listening(path)
+        except PermissionError as error:
+            raise NodetoolError(
+                f"cannot trust the local socket: {error}; remove it and restart the node, or use -h to connect over TCP"
+            ) from None
+        self._tls, self._tls_roles = tls, tls_roles
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
@@ -70,7 +81,7 @@ class NodeClient:
             self._channel = grpc.insecure_channel(f"unix:{path}" if use_unix_socket else self.address, options=options)
         else:
             try:
-                self._channel = grpc.secure_channel(self.address, Tls(tls).credentials(), options=options)
+                self._channel = open_blocking_channel(self.address, Tls(tls, roles=tls_roles), options)
             except TlsError as error:
                 raise NodetoolError(str(error), ExitStatus.USAGE) from None
         self._gossip = GossipAdminServiceStub(self._channel)
@@ -99,21 +110,46 @@ class NodeClient:
         """
         return self._call("gossip operations", method, wait_seconds, fields)
 
-    def sign(self, command: str) -> str:
-        """Return ``command`` signed with the operator's certificate, or an empty string if there is no certificate.
+    def sign_removal(self, action: str, name: str) -> str:
+        """Look up a member, print the order to remove it, and sign that order with the operator's certificate.
+
+        Args:
+            action: Either ``remove`` or ``assassinate``.
+            name: The prefix of the host id to remove, or the endpoint to assassinate.
+
+        Returns:
+            The signed order, or an empty string if there is no certificate.
 
         Raises:
-            NodetoolError: The certificate cannot be used for signing.
+            NodetoolError: The member is unknown, the node named another one, or the certificate cannot sign.
         """
         if self._tls is None:
             return ""
+        target = self.execute("FindRemovalTarget", name=name)
+        if not _is_named_target(action, name, target):
+            found = escape_unprintable(f"{target.host_id} at {target.endpoint}")
+            raise NodetoolError(f"asked for {name}, but the node described {found}; nothing was signed")
         try:
             from peerkit.tls.orders import Order, sign_order  # noqa: PLC0415 - requires an optional dependency
 
-            return sign_order(
-                Tls(self._tls), Order(*command.split(), *[int(time.time()) + SIGNATURE_LIFETIME_SECONDS] * 2)
-            )
+            expires_at = int(time.time()) + SIGNATURE_LIFETIME_SECONDS
+            order = Order(action, target.host_id, target.generation, expires_at, target.endpoint, target.replaces)
+            signed_order = sign_order(Tls(self._tls, roles=self._tls_roles), order)
         except (TlsError, ModuleNotFoundError) as error:
+            raise NodetoolError(str(error), ExitStatus.USAGE) from None
+        text = f"Signed an order to {order}, valid for {SIGNATURE_LIFETIME_SECONDS} s"
+        click.echo(escape_unprintable(text), err=True)
+        return signed_order
+
+    def load_tls(self) -> Tls | None:
+        """Return the operator's credentials, or None if there are none.
+
+        Raises:
+            NodetoolError: The files are missing or invalid.
+        """
+        try:
+            return None if self._tls is None else Tls(self._tls, roles=self._tls_roles)
+        except TlsError as error:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
@@ -320,3 +356,13 @@ class NodeClient:
         if code in {grpc.StatusCode.ABORTED, grpc.StatusCode.FAILED_PRECONDITION}:
             raise NodetoolError(f"rejected by {node}: {details}") from None
         raise NodetoolError(f"{node} returned {code.name}: {details}") from None
+
+
+def _is_named_target(action: str, name: str, target: Any) -> bool:
+    """Return True if ``target`` is the member that the operator named. The node that described it may be malicious."""
+    if action == "remove":
+        return bool(target.host_id.lower().startswith(name.lower()))
+    try:
+        return bool(target.endpoint == canonical_endpoint(name))
+    except ValueError:
+        return False

@@ -30,7 +30,7 @@ from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.safe_parse import get_request_parser
-from peerkit.tls.credentials import Tls
+from peerkit.tls.credentials import CA_FILE, Tls
 from peerkit.tls.identity import OPERATOR, Identity
 from peerkit.tls.peers import PeerCertificate, find_rejection, read_peer_certificate
 
@@ -111,9 +111,13 @@ class Authorizer:
         roles: The roles (``node``, ``client``, ``operator``) that may call.
         allows_plaintext: A function that decides whether a call without a certificate is allowed. It receives the
             address of the caller, as returned by ``context.peer()``. Calls on the owner's Unix socket are always allowed.
+        checks_issuer: Whether to verify the caller's chain again, because the server may trust other CAs than ``tls``.
     """
 
-    def __init__(self, tls: Tls, roles: Sequence[str], allows_plaintext: Callable[[str], bool]) -> None:
+    def __init__(
+        self, tls: Tls, roles: Sequence[str], allows_plaintext: Callable[[str], bool], *, checks_issuer: bool = False
+    ) -> None:
+        self._checks_issuer = checks_issuer
         self._tls = tls
         self._roles = roles
         self._allows_plaintext = allows_plaintext
@@ -138,6 +142,8 @@ class Authorizer:
             try:
                 if reason := find_rejection(self._tls, certificate, self._roles, allows_revoked=allows_revoked):
                     await self._deny(context, reason)
+                if self._checks_issuer:
+                    await self._check_issuer(context)
                 return await behavior(request, context)
             except asyncio.CancelledError:
                 if task not in self._callers:  # _cancel_call has removed it.
@@ -155,6 +161,12 @@ class Authorizer:
             if self._tls.is_revoked(caller):
                 with suppress(RuntimeError):  # The event loop has been closed.
                     task.get_loop().call_soon_threadsafe(self._cancel_call, task)
+
+    async def _check_issuer(self, context: Any) -> None:
+        properties = context.auth_context()
+        pems = b"".join((*properties["x509_pem_cert"], *properties.get("x509_pem_cert_chain", ())))
+        if reason := _find_issuer_error(pems, self._tls.current_files().contents[CA_FILE]):
+            await self._deny(context, reason)
 
     def _cancel_call(self, task: asyncio.Task[Any]) -> None:
         if self._callers.pop(task, None) is not None:
@@ -186,7 +198,9 @@ def require_tls(
     """
     if tls is None:
         return server
-    return cast("grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, allows_plaintext)))
+    return cast(
+        "grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, allows_plaintext, checks_issuer=True))
+    )
 
 
 def require_operator(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
@@ -209,6 +223,20 @@ class _AuthorizingServer:
         self._server.add_generic_rpc_handlers(
             tuple(_AuthorizingService(handler, self._authorizer) for handler in handlers)
         )
+
+
+@lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
+def _find_issuer_error(pems: bytes, ca_bundle: bytes) -> str:
+    """Return the reason why a PEM certificate and its intermediates do not lead to one of our CAs, or "" if they do."""
+    from cryptography import x509  # noqa: PLC0415 - an optional dependency
+
+    from peerkit.tls.chains import ChainError, encode_chain, verify_chain  # noqa: PLC0415 - imports cryptography
+
+    try:
+        verify_chain(encode_chain(list(dict.fromkeys(x509.load_pem_x509_certificates(pems)))), ca_bundle)
+    except (ChainError, ValueError) as error:
+        return f"the certificate is not trusted: {error}"
+    return ""
 
 
 class _AuthorizingService(grpc.GenericRpcHandler):

@@ -18,11 +18,13 @@ import logging
 import os
 import resource
 import socket
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -35,6 +37,14 @@ from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import Tls
 from peerkit.tls.dual_port import DualPortProxy
 from peerkit.tls.identity import NODE
+from peerkit.tls.preflight import (
+    CONNECT_FAILURE_PREFIX,
+    Pin,
+    PreflightError,
+    remember_rejection,
+    should_retry,
+    verify_server,
+)
 
 # Otherwise the C core writes a line to standard error for every connection that closes abruptly.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
@@ -83,6 +93,10 @@ CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
 )
 #: The maximum time for which calls may continue on an old connection after the certificate has changed.
 OLD_CHANNEL_GRACE_SECONDS: Final = 3_600.0
+#: gRPC's default deadline of a connection attempt.
+_CONNECT_MS_DEFAULT: Final = 20_000
+#: How long a new channel may stay idle before it is assumed to have lost its connection.
+_NEW_CHANNEL_SECONDS: Final = 1.0
 #: The connection limit of a listener is the process's file descriptor limit divided by this number.
 _FILE_LIMIT_DIVISOR: Final = 4
 #: The maximum number of connections to one listener. Each uses about 20 kB.
@@ -98,6 +112,7 @@ _ADVICE_BY_ERRNO: Final = {
     errno.EACCES: "; ports below 1024 require elevated privileges",
 }
 
+_T = TypeVar("_T")
 
 #: The proxy of each server that accepts both TLS and plaintext.
 _proxies: Final[WeakKeyDictionary[grpc.aio.Server, DualPortProxy]] = WeakKeyDictionary()
@@ -130,6 +145,8 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = None, **options: int) -> grpc.aio.Channel:
     """Open a channel to an endpoint. The channel connects on its first call.
 
+    It does not check the server's cluster, role or revocation. Use :class:`Channels` to call a peer.
+
     Args:
         endpoint: The ``host:port`` to connect to. An IPv6 address must be in brackets.
         credentials: The credentials from :class:`peerkit.tls.credentials.Tls`, or None for plaintext.
@@ -145,58 +162,267 @@ def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = No
     return grpc.aio.secure_channel(format_target(endpoint), credentials, options=all_options)
 
 
+@dataclasses.dataclass(eq=False, slots=True)
+class _Link:
+    """A channel of a pool, and the result of the pre-flight that preceded it."""
+
+    endpoint: str
+    channel: grpc.aio.Channel
+    stub: Any
+    pin: Pin | None
+    opened_at: float
+    active_calls: int = 0
+    has_connected: bool = False
+    rejection: str = ""
+    """The reason why the channel was closed during its calls, if the server was revoked."""
+
+
 class Channels:
-    """A pool with one persistent channel per peer. Channels are reopened when the certificate changes.
+    """A pool with one persistent channel per peer. Use it in a single event loop.
+
+    With TLS, no request is sent unless the server is a node of the same cluster, with a certificate that is valid for
+    its host and has not been revoked (see :mod:`peerkit.tls.preflight`). A revocation cancels the calls in progress.
+    Channels are reopened when either side renews its certificate.
 
     Args:
-        tls: The TLS credentials, or None for plaintext.
-        stub: A generated stub class. If given, :meth:`get` returns a stub instead of the channel.
+        tls: The TLS credentials, such as ``GossipConfig.credentials()``, or None for plaintext.
+        stub: A generated stub class. If given, the pool provides stubs instead of channels.
+        channels_max: The maximum number of channels. Beyond this, the least recently used idle ones are closed.
+        get_aliases: A function that returns the other host names that the certificate of an endpoint may have.
         options: Additional gRPC options, without the ``grpc.`` prefix.
+
+    Example:
+        >>> async def ping(channels: Channels, endpoint: str) -> bytes:
+        ...     def send(channel, seconds):
+        ...         return channel.unary_unary("/shop.Shop/Ping")(b"", timeout=seconds)
+        ...
+        ...     return await channels.call(endpoint, send, timeout_seconds=5)
     """
 
-    def __init__(self, tls: Tls | None = None, stub: Callable[[grpc.aio.Channel], Any] | None = None, **options: int):
+    def __init__(
+        self,
+        tls: Tls | None = None,
+        stub: Callable[[grpc.aio.Channel], Any] | None = None,
+        *,
+        channels_max: int = _CONNECTIONS_MAX,
+        get_aliases: Callable[[str], Sequence[str]] = lambda _endpoint: (),
+        **options: int,
+    ) -> None:
         self._tls = tls
         self._stub = stub
+        self._channels_max = channels_max
+        self._get_aliases = get_aliases
         self._options = options
-        self._channels: dict[str, tuple[grpc.ChannelCredentials | None, grpc.aio.Channel, Any]] = {}
-        self._closed = False
-        self._closing_channels: dict[asyncio.Task[None], grpc.aio.Channel] = {}
+        self._links: OrderedDict[str, _Link] = OrderedDict()
+        """The current link to each endpoint, least recently used first."""
+        self._open_links: set[_Link] = set()
+        """The current links, and the replaced ones whose calls have not finished yet."""
+        self._preflights: dict[str, asyncio.Task[_Link | PreflightError]] = {}
+        self._close_tasks: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_closed = False
+        if tls is not None:
+            tls.add_revocation_listener(self)
 
-    async def get(self, endpoint: str) -> Any:
-        """Return the channel to ``endpoint``, or its stub if the pool has a stub class.
+    @property
+    def endpoints(self) -> Collection[str]:
+        """The endpoints that have a channel, least recently used first."""
+        return self._links.keys()
+
+    async def call(
+        self,
+        endpoint: str,
+        operation: Callable[[Any, float], Awaitable[_T]],
+        timeout_seconds: float,
+        *,
+        forget_on: Collection[grpc.StatusCode] = (),
+    ) -> _T:
+        """Make a call to a peer.
+
+        Args:
+            endpoint: The ``host:port`` of the peer.
+            operation: A function that makes one call, given the channel or stub and the remaining time in seconds. It
+                runs again only if its call was never sent, for example because the peer has a new certificate.
+            timeout_seconds: The deadline, which includes the time to connect.
+            forget_on: The statuses after which the next call uses a new channel.
+
+        Returns:
+            The result of ``operation``.
 
         Raises:
-            UsageError: If the pool has been closed.
+            grpc.aio.AioRpcError: If the call fails. The status is ``UNAVAILABLE`` if the peer cannot be verified.
+            grpc.aio.UsageError: If the pool has been closed.
+        """  # noqa: DOC501 - _make_rpc_error returns an AioRpcError
+        deadline, attempt, failed_pin = time.monotonic() + timeout_seconds, 0, None
+        while True:
+            link = self._find_link(endpoint) or await self._connect(endpoint, deadline, failed_pin)
+            link.active_calls += 1
+            try:
+                result = await operation(link.stub, deadline - time.monotonic())
+            except grpc.aio.AioRpcError as error:
+                is_retried = link.pin is not None and should_retry(error.code(), error.details() or "", attempt)
+                if is_retried or error.code() in forget_on:
+                    self._retire(link)
+                if not is_retried:
+                    raise
+                attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
+            except asyncio.CancelledError:
+                if link.rejection and not is_cancelling():
+                    raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, link.rejection) from None
+                raise
+            else:
+                link.has_connected = True
+                return result
+            finally:
+                link.active_calls -= 1
+                if not link.active_calls and self._links.get(endpoint) is not link:
+                    self._start_closing(link, OLD_CHANNEL_GRACE_SECONDS)
+                self._retire_surplus()
+
+    async def get(self, endpoint: str, timeout_seconds: float = 5.0) -> Any:
+        """Return the channel or stub for one call that starts immediately, such as a stream.
+
+        Prefer :meth:`call`, because this call is not repeated if the peer changes its certificate at that very moment.
+        It raises ``CancelledError`` if the peer is revoked meanwhile.
+
+        Args:
+            endpoint: The ``host:port`` of the peer.
+            timeout_seconds: The deadline for verifying the peer.
+
+        Returns:
+            The channel, or its stub if the pool has a stub class.
+
+        Raises:
+            grpc.aio.AioRpcError: If the peer cannot be verified.
+            grpc.aio.UsageError: If the pool has been closed.
         """
-        if self._closed:
+        link = self._find_link(endpoint, must_be_connected=True)
+        return (link or await self._connect(endpoint, time.monotonic() + timeout_seconds, None)).stub
+
+    def forget(self, endpoint: str) -> None:
+        """Close the channel to ``endpoint`` once its calls have finished. The next call opens a new one."""
+        if endpoint in self._links:
+            self._retire(self._links[endpoint])
+
+    async def close(self, grace_seconds: float = 1.0) -> None:
+        """Close all channels, giving calls in progress ``grace_seconds`` to finish. This is idempotent."""
+        self._is_closed = True
+        self._links.clear()
+        for preflight in self._preflights.values():
+            preflight.cancel()
+        for link in self._open_links:
+            self._start_closing(link, grace_seconds)
+        while tasks := {*self._preflights.values(), *self._close_tasks}:
+            await asyncio.wait(tasks)
+
+    def enforce_revocations(self) -> None:
+        """Close the channels to revoked servers, and cancel their calls. This method is thread-safe."""
+        if self._loop is not None:
+            with suppress(RuntimeError):  # The event loop has been closed.
+                self._loop.call_soon_threadsafe(self._close_revoked_links)
+
+    def _close_revoked_links(self) -> None:
+        for link in self._open_links:
+            if self._tls is not None and link.pin is not None and link.pin.is_revoked(self._tls):
+                link.rejection = link.pin.find_rejection(self._tls)
+                remember_rejection(self._tls, link.endpoint)
+                self._retire(link)
+                self._start_closing(link, 0.0)
+
+    def _find_link(self, endpoint: str, *, must_be_connected: bool = False) -> _Link | None:
+        """Return the link to ``endpoint``, or None if a pre-flight is needed first."""
+        if self._is_closed:
             raise grpc.aio.UsageError("the channel pool is closed")
-        credentials = None if self._tls is None else await self._tls.credentials_for(endpoint)
-        entry = self._channels.get(endpoint)
-        if entry is not None:
-            if entry[0] is credentials:
-                return entry[2]
-            self.forget(endpoint, OLD_CHANNEL_GRACE_SECONDS)
-        channel = open_channel(endpoint, credentials, **self._options)
+        link = self._links.get(endpoint)
+        if link is None:
+            return self._open_link(endpoint, None) if self._tls is None else None
+        # A plaintext peer that has closed its connection may have restarted with TLS.
+        if (self._tls is not None and link.pin is not None) and (
+            not link.pin.is_current(self._tls)
+            or ((must_be_connected or not link.pin.certificates) and _has_lost_connection(link))
+        ):
+            self._retire(link)
+            return None
+        self._links.move_to_end(endpoint)
+        return link
+
+    async def _connect(self, endpoint: str, deadline: float, failed_pin: Pin | None) -> _Link:
+        """Wait for a pre-flight. All callers share it, and it outlives them, so that a slow peer is reached later."""
+        while True:
+            task = self._preflights.get(endpoint)
+            if task is None:
+                task = self._preflights[endpoint] = asyncio.create_task(self._run_preflight(endpoint, failed_pin))
+                task.add_done_callback(lambda _task: self._preflights.pop(endpoint))
+            await asyncio.wait([task], timeout=deadline - time.monotonic())
+            if task.cancelled():
+                raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, "the channel was closed while connecting")
+            if task.done() and isinstance(error := task.result(), PreflightError):
+                raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, f"{CONNECT_FAILURE_PREFIX}; last error: {error}")
+            if time.monotonic() >= deadline:
+                raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded while connecting")
+            if link := self._find_link(endpoint):  # The server may have been revoked since its handshake.
+                return link
+
+    async def _run_preflight(self, endpoint: str, failed_pin: Pin | None) -> _Link | PreflightError:
+        tls, aliases = cast("Tls", self._tls), self._get_aliases(endpoint)
+        seconds = get_connect_seconds(merge_options(CHANNEL_OPTIONS, **self._options))
+        try:
+            pin = await verify_server(tls, endpoint, seconds, aliases=aliases, failed_pin=failed_pin)
+        except PreflightError as error:
+            return error  # asyncio would log an exception if all callers have given up.
+        return self._open_link(endpoint, pin)
+
+    def _open_link(self, endpoint: str, pin: Pin | None) -> _Link:
+        self._loop = asyncio.get_running_loop()
+        if pin is None or not pin.certificates:
+            channel = open_channel(endpoint, None, **self._options)
+        else:
+            _prepare_grpc()
+            credentials, pin_options = pin.make_credentials()
+            options = [*merge_options(CHANNEL_OPTIONS, **self._options), *pin_options]
+            channel = grpc.aio.secure_channel(format_target(pin.address), credentials, options=options)
         stub = channel if self._stub is None else self._stub(channel)
-        self._channels[endpoint] = credentials, channel, stub
-        return stub
+        link = self._links[endpoint] = _Link(endpoint, channel, stub, pin, time.monotonic())
+        self._open_links.add(link)
+        return link
 
-    def forget(self, endpoint: str, grace_seconds: float = 1.0) -> None:
-        """Remove the channel to ``endpoint`` from the pool. Calls in progress have ``grace_seconds`` to finish."""
-        _, channel, _ = self._channels.pop(endpoint, (None, None, None))
-        if channel is not None:
-            task = asyncio.ensure_future(channel.close(grace_seconds))
-            self._closing_channels[task] = channel
-            task.add_done_callback(self._closing_channels.pop)
+    def _retire(self, link: _Link) -> None:
+        """Stop using ``link`` for new calls. If it has calls in progress, the last one closes it."""
+        if self._links.get(link.endpoint) is link:
+            del self._links[link.endpoint]
+            if not link.active_calls:
+                self._start_closing(link, OLD_CHANNEL_GRACE_SECONDS)
 
-    async def close(self) -> None:
-        """Close all channels. It is safe to call this more than once."""
-        self._closed = True
-        for endpoint in list(self._channels):
-            self.forget(endpoint)
-        for task, channel in list(self._closing_channels.items()):
-            await channel.close(1.0)  # This cuts short the longer grace period of a replaced channel.
-            await task
+    def _retire_surplus(self) -> None:
+        if (surplus_count := len(self._links) - self._channels_max) > 0:
+            for link in [link for link in self._links.values() if not link.active_calls][:surplus_count]:
+                self._retire(link)
+
+    def _start_closing(self, link: _Link, grace_seconds: float) -> None:
+        async def close() -> None:
+            await link.channel.close(grace_seconds)
+            self._open_links.discard(link)
+
+        task = asyncio.create_task(close())
+        self._close_tasks.add(task)
+        task.add_done_callback(self._close_tasks.discard)
+
+
+def _has_lost_connection(link: _Link) -> bool:
+    state = link.channel.get_state()
+    if state is grpc.ChannelConnectivity.IDLE:
+        return link.has_connected or time.monotonic() - link.opened_at > _NEW_CHANNEL_SECONDS
+    return state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+
+def _make_rpc_error(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+
+
+def is_cancelling() -> bool:
+    """Return True if the current task has been cancelled. gRPC also raises ``CancelledError`` when a channel closes."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 def new_server(
@@ -239,6 +465,11 @@ def new_server(
 def merge_options(defaults: Mapping[str, int], **options: int) -> list[tuple[str, int]]:
     """Merge ``options`` into ``defaults`` and return a list of gRPC options with ``grpc.``-prefixed names."""
     return list({**defaults, **{f"grpc.{name}": value for name, value in options.items()}}.items())
+
+
+def get_connect_seconds(options: Sequence[tuple[str, int]]) -> float:
+    """Return the deadline that gRPC ``options`` set for a connection attempt. It also applies to a pre-flight."""
+    return dict(options).get("grpc.min_reconnect_backoff_ms", _CONNECT_MS_DEFAULT) / 1000
 
 
 def format_target(endpoint: str) -> str:

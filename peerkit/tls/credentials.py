@@ -1,4 +1,4 @@
-"""Loads and reloads TLS credentials, identifies callers, and diagnoses failed TLS connections.
+"""Loads and reloads TLS credentials, and keeps the set of revoked certificates.
 
 Each cluster has its own certificate authority (CA). A certificate holder has a directory with three files, named as in
 a Kubernetes TLS Secret: ``ca.crt`` (the trusted CAs), ``tls.crt`` and ``tls.key``. The certificate identifies its
@@ -13,11 +13,8 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
 # isort: split
 
-import asyncio
 import base64
 import logging
-import math
-import socket
 import ssl
 import threading
 import time
@@ -26,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 from weakref import WeakSet
 
 import grpc
@@ -47,19 +44,9 @@ EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
 _EXPIRY_WARNING_FRACTION: Final = 0.1
 #: The minimum time between two checks for changed files.
 _RELOAD_INTERVAL_SECONDS: Final = 1.0
-#: The timeout of the test connection that diagnoses a failure.
-_DIAGNOSIS_TIMEOUT_SECONDS: Final = 1.0
-#: How long the diagnosis of an endpoint is cached.
-_DIAGNOSIS_TTL_SECONDS: Final = 10.0
-_DIAGNOSIS_CACHE_SIZE: Final = 1_000
-
-PEER_USES_PLAINTEXT: Final = "the peer uses plaintext, not TLS; set the tls option on that node too"
-#: The OpenSSL error reasons that indicate a plaintext peer.
-_PLAINTEXT_REASONS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 _RENEWAL_ADVICE: Final = "renew it with `gossiper tls` or the tool that issued it (no restart is needed)"
 
 logger = get_logger(__name__)
-_failure_log_limiter = LogLimiter()
 
 
 class TlsError(Exception):
@@ -108,7 +95,7 @@ class TlsFiles:
     """The validity periods of the certificate and of the CAs above it, ordered by expiry."""
     channel: grpc.ChannelCredentials
     context: ssl.SSLContext
-    """A client context equivalent to gRPC's, used to diagnose failed connections."""
+    """A client context equivalent to gRPC's, for pre-flight handshakes."""
 
     @property
     def expires_at(self) -> float:
@@ -148,8 +135,6 @@ class Tls:
         self._files = _load_files(directory, self._roles)
         self._reload_error = ""
         """The reason why the files on disk are not in use, or an empty string if they are."""
-        self._diagnoses: dict[str, tuple[float, str]] = {}
-        """The time and the result of the latest diagnosis of each endpoint."""
         self._revocation_listeners: WeakSet[RevocationListener] = WeakSet()
         self.revoked: frozenset[str] = frozenset()
         """The key ids and the URIs whose certificates have been revoked."""
@@ -203,13 +188,11 @@ class Tls:
         return f"{reason}; the new files were rejected: {self._reload_error}" if self._reload_error else reason
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return the current channel credentials. The same object is returned until the files are reloaded."""
-        return self.current_files().channel
+        """Return the current channel credentials. The same object is returned until the files are reloaded.
 
-    async def credentials_for(self, endpoint: str) -> grpc.ChannelCredentials | None:
-        """Return the channel credentials for ``endpoint``, or None if TLS is optional and the peer uses plaintext."""
-        if self.optional and await asyncio.to_thread(self._diagnose, endpoint) == PEER_USES_PLAINTEXT:
-            return None
+        They accept any server that has a certificate for its host. :class:`peerkit.rpc.channels.Channels` also checks
+        the server's cluster, role and revocation.
+        """
         return self.current_files().channel
 
     def server_credentials(self) -> grpc.ServerCredentials:
@@ -228,28 +211,6 @@ class Tls:
 
         fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)  # The type stubs omit None.
         return grpc.dynamic_ssl_server_credentials(served_files.server, fetcher, require_client_authentication=True)
-
-    def explain_failure(self, endpoint: str) -> str:
-        """Diagnose and log why a connection to ``endpoint`` failed.
-
-        gRPC reports only that the connection was closed, so this opens a test connection, which may take a second.
-
-        Returns:
-            The explanation, or "" if TLS is not the cause.
-        """
-        diagnosis = self._diagnose(endpoint)
-        if diagnosis:
-            _failure_log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, diagnosis)
-        return diagnosis
-
-    def _diagnose(self, endpoint: str) -> str:
-        diagnosed_at, diagnosis = self._diagnoses.get(endpoint, (-math.inf, ""))
-        if time.monotonic() - diagnosed_at > _DIAGNOSIS_TTL_SECONDS:
-            if len(self._diagnoses) >= _DIAGNOSIS_CACHE_SIZE:
-                self._diagnoses.clear()
-            diagnosis = _diagnose(endpoint, self.current_files().context)
-            self._diagnoses[endpoint] = (time.monotonic(), diagnosis)
-        return diagnosis
 
     def current_files(self) -> TlsFiles:
         """Return the current TLS files, checking for changes on disk at most once per second."""
@@ -354,7 +315,7 @@ def _load_files(directory: Path, roles: RoleMap) -> TlsFiles:
     except ssl.SSLError as error:
         problem = getattr(error, "verify_message", error.reason)
         if "purpose" in problem:
-            problem += "; it needs the usages `digital signature` and `client auth`, and a node also `server auth`"
+            problem += "; it needs the usage `client auth`, and a node also `server auth`"
         raise TlsError(f"peers would reject {directory / CERTIFICATE_FILE}: {problem}") from None
     return TlsFiles(
         contents,
@@ -443,6 +404,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(protocol)
     context.set_alpn_protocols(["h2"])
+    context.check_hostname = False  # The pre-flight checks the host itself, because OpenSSL rejects *.kvstore.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate in ca.crt is trusted without its root.
     try:
         context.load_verify_locations(directory / CA_FILE)
@@ -466,7 +428,6 @@ def _verify_as_peer(directory: Path, *, is_server: bool) -> None:
     client_context, server_context = (
         _make_ssl_context(directory, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
     )
-    client_context.check_hostname = False
     client_context.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
     server_context.verify_mode = ssl.CERT_REQUIRED
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -477,25 +438,3 @@ def _verify_as_peer(directory: Path, *, is_server: bool) -> None:
     for ssl_object in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             ssl_object.do_handshake()
-
-
-def _diagnose(endpoint: str, context: ssl.SSLContext) -> str:
-    """Connect to ``endpoint`` as gRPC would. Return the cause of a TLS failure, or "" if TLS is not the problem."""
-    host, _, port = endpoint.rpartition(":")
-    host = host.strip("[]")
-    try:
-        with (
-            socket.create_connection((host, int(port)), timeout=_DIAGNOSIS_TIMEOUT_SECONDS) as connection,
-            context.wrap_socket(connection, server_hostname=host) as tls_socket,
-        ):
-            if not tls_socket.recv(1):
-                return "the peer rejected our certificate; ca.crt on each side must contain the other side's CA"
-    except ssl.SSLCertVerificationError as error:
-        return f"the peer's certificate was rejected: {error.verify_message}"
-    except ssl.SSLError as error:
-        return (
-            PEER_USES_PLAINTEXT if error.reason in _PLAINTEXT_REASONS else f"the TLS handshake failed: {error.reason}"
-        )
-    except OSError:
-        pass  # gRPC's own message for network errors is clear enough.
-    return ""

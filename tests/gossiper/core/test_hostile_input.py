@@ -27,6 +27,7 @@ from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
 from gossiper.member.reports import build_failure_detector_report
+from peerkit.tls.identity import Identity
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(4))
 ATTACKER = "10.6.6.6:7000"
@@ -186,13 +187,12 @@ def test_member_cannot_forge_signed_state_of_another(
     forged_state = sign(cluster, FORGERIES[forgery](cluster, C))
     cluster.effects.clear()
     before = {observer: cluster.get_view(observer) for observer in cluster.engines}
-    sender = replace(cluster.engines[D].state.sender, host_id=f"host-{D}")
+    identity = Identity("test", "node", f"host-{D}", (), f"spiffe://test/node/host-{D}", "")
+    sender = replace(cluster.engines[D].state.sender, identity=identity)
     for target in (A, B, C):
         cluster.dispatch(target, RequestReceived(Rumour(sender, (forged_state,))))
     assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
-    warnings = [
-        effect.text for effect in cluster.effects if isinstance(effect, Warn) and f"host id host-{D}" in effect.text
-    ]
+    warnings = [effect.text for effect in cluster.effects if isinstance(effect, Warn) and identity.uri in effect.text]
     # A delta that follows a gap may just be out of order, so it causes a request instead of a warning.
     assert len(warnings) == (0 if "gap" in forgery or forgery == "not serving" else 3), cluster.effects
     cluster.run(RECOVERY_ROUNDS)

@@ -279,7 +279,7 @@ async def test_hanging_peer_times_out_without_blocking_other_calls(harness: Harn
     for _ in range(5):
         assert await client.send(healthy, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
     with pytest.raises(TransportError) as caught:
-        await slow
+        await asyncio.wait_for(slow, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("deadline", True)
     assert metrics.value("gossiper_send_failures_total", reason="deadline") == 1
 
@@ -737,7 +737,7 @@ async def test_least_recently_used_channel_is_evicted_at_the_limit(grpc_harness:
     servers = [(await grpc_harness.start())[1] for _ in range(3)]
     for server in (servers[0], servers[1], servers[0], servers[2]):
         await client.send(server, ACK2, TIMEOUT_SECONDS)
-    assert list(client._peers) == [servers[0], servers[2]]
+    assert list(client._channels.endpoints) == [servers[0], servers[2]]
     assert metrics.value("gossiper_channels") == 2
     assert await client.send(servers[1], ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
 
@@ -759,7 +759,7 @@ async def test_channel_with_an_in_flight_call_is_not_evicted(grpc_harness: GrpcH
     await client.send(healthy, ECHO, TIMEOUT_SECONDS)
     with pytest.raises(TransportError, match="DEADLINE_EXCEEDED"):
         await slow
-    assert len(client._peers) == 1
+    assert len(client._channels.endpoints) == 1
 
 
 async def test_full_accept_backlog_is_not_reported_as_connection_refused(grpc_harness: GrpcHarness) -> None:

@@ -1,0 +1,171 @@
+"""Provides a blocking gRPC channel that verifies its server, as :class:`peerkit.rpc.channels.Channels` does."""
+
+from __future__ import annotations
+
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Self, cast
+
+import grpc
+
+from peerkit.rpc.channels import format_target, get_connect_seconds
+from peerkit.tls.credentials import Tls
+from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX, Pin, PreflightError, should_retry, verify_server
+
+#: A function that makes a call on a channel, with a timeout in seconds.
+_Operation = Callable[[grpc.Channel, float], Any]
+
+
+def open_blocking_channel(endpoint: str, tls: Tls | None, options: Sequence[tuple[str, Any]]) -> grpc.Channel:
+    """Open a thread-safe channel, which connects on its first call.
+
+    Args:
+        endpoint: The ``host:port`` of a node.
+        tls: The credentials, or None for plaintext. With TLS, no request is sent unless the server is a node of the
+            same cluster. Every call must then have a ``timeout``, and requests cannot be streamed.
+        options: The gRPC options, with the ``grpc.`` prefix.
+
+    Returns:
+        A channel for generated stubs.
+    """
+    if tls is None:
+        return grpc.insecure_channel(endpoint, options=options)
+    return cast("grpc.Channel", _VerifiedChannel(endpoint, tls, options))
+
+
+@grpc.Call.register
+class _ConnectError(grpc.RpcError):
+    """A failed pre-flight, in the form of a failed call."""
+
+    def __init__(self, code: grpc.StatusCode, details: str) -> None:
+        super().__init__(details)
+        self.code = lambda: code
+        self.details = lambda: details
+        self.trailing_metadata = tuple
+
+
+@dataclass(eq=False)
+class _PinnedChannel:
+    pin: Pin
+    channel: grpc.Channel
+    has_connected: bool = False
+    has_failed: bool = False
+
+
+class _VerifiedChannel:
+    def __init__(self, endpoint: str, tls: Tls, options: Sequence[tuple[str, Any]]) -> None:
+        self._endpoint = endpoint
+        self._tls = tls
+        self._options = options
+        self._lock = threading.Lock()
+        self._current: _PinnedChannel | None = None
+        self._is_closed = False
+
+    def unary_unary(self, method: str, **codecs: Any) -> Callable[..., Any]:
+        def call(request: Any, *, timeout: float) -> Any:
+            return self._invoke(
+                timeout, lambda channel, seconds: channel.unary_unary(method, **codecs)(request, timeout=seconds)
+            )
+
+        return call
+
+    def unary_stream(self, method: str, **codecs: Any) -> Callable[..., Any]:
+        def call(request: Any, *, timeout: float) -> _ResponseStream:
+            return _ResponseStream(
+                partial(self._invoke, timeout),
+                lambda channel, seconds: channel.unary_stream(method, **codecs)(request, timeout=seconds),
+            )
+
+        return call
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._current is not None:
+            self._current.channel.close()
+
+    def _invoke(self, timeout_seconds: float, operation: _Operation) -> Any:
+        deadline, attempt = time.monotonic() + timeout_seconds, 0
+        while True:
+            current = self._get_channel(deadline)
+            try:
+                result = operation(current.channel, deadline - time.monotonic())
+            except grpc.RpcError as error:
+                if not should_retry(error.code(), error.details() or "", attempt):
+                    raise
+                current.has_failed = True
+                attempt += 1
+            else:
+                current.has_connected = True
+                return result
+
+    def _get_channel(self, deadline: float) -> _PinnedChannel:
+        if self._is_closed:
+            raise ValueError("the channel is closed")
+        if not self._lock.acquire(timeout=max(deadline - time.monotonic(), 0)):
+            raise _ConnectError(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out while connecting")
+        try:
+            current = self._current
+            if current is not None and not current.has_failed and current.pin.is_current(self._tls):
+                return current
+            # gRPC closes the old channel when the calls of other threads have finished and it is no longer referenced.
+            self._current = None
+            failed_pin = current.pin if current and current.has_failed and not current.has_connected else None
+            pin = self._verify(deadline, failed_pin)
+            credentials, options = pin.make_credentials()
+            channel = grpc.secure_channel(format_target(pin.address), credentials, [*self._options, *options])
+            self._current = _PinnedChannel(pin, channel)
+            return self._current
+        finally:
+            self._lock.release()
+
+    def _verify(self, deadline: float, failed_pin: Pin | None) -> Pin:
+        def run() -> Pin:
+            # asyncio.run would wait for a name lookup that has outlived the deadline.
+            with closing(asyncio.new_event_loop()) as loop:
+                seconds = min(deadline - time.monotonic(), get_connect_seconds(self._options))
+                return loop.run_until_complete(verify_server(self._tls, self._endpoint, seconds, failed_pin=failed_pin))
+
+        executor = ThreadPoolExecutor(1, "TLS pre-flight")  # The calling thread may be running an event loop.
+        try:
+            return executor.submit(run).result()
+        except PreflightError as error:
+            code = grpc.StatusCode.UNAVAILABLE if time.monotonic() < deadline else grpc.StatusCode.DEADLINE_EXCEEDED
+            raise _ConnectError(code, f"{CONNECT_FAILURE_PREFIX}; last error: {error}") from None
+        finally:
+            executor.shutdown(wait=False)
+
+
+class _ResponseStream:
+    """The responses of a call that starts when the first one is read, because only then can it fail to connect."""
+
+    def __init__(self, invoke: Callable[[_Operation], Any], start: _Operation) -> None:
+        self._invoke = invoke
+        self._start = start
+        self._call: Any = None
+        self._is_cancelled = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return self._invoke(self._read_first) if self._call is None else next(self._call)
+
+    def cancel(self) -> bool:
+        self._is_cancelled = True
+        return self._call is None or bool(self._call.cancel())
+
+    def _read_first(self, channel: grpc.Channel, timeout_seconds: float) -> Any:
+        self._call = self._start(channel, timeout_seconds)
+        if self._is_cancelled:
+            self._call.cancel()
+        return next(self._call)
