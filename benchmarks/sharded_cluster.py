@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, Final
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
-from antientropy.cluster.exchange import DIGEST_KEY
+from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.rpc.transport import GrpcTransport
 from benchmarks.rows import build_row, version_at
 from gossiper import AsyncGossiper, GossipConfig

@@ -14,9 +14,8 @@ import grpc
 import grpc.aio
 
 from antientropy.admin import Context, RepairAdmin
-from antientropy.cluster.exchange import DIGEST_KEY
 from antientropy.cluster.handoff import HandoffStatus
-from antientropy.cluster.ring import PARTITION_RANGES
+from antientropy.cluster.ring import DIGEST_KEY, PARTITION_RANGES
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, partition_of
 from antientropy.core.roster import LISTED_STATES, Member, PartitionState, Roster
@@ -25,9 +24,10 @@ from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
-from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
+from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError, RemovalTarget, Status
 from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
+from peerkit.rpc.admission import require_operator
 
 #: The gossip key that a new member publishes until it has received its first partitions.
 JOINING_KEY: Final = "antientropy.joining"
@@ -79,7 +79,8 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
-        admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, server)
+        tls = self._node.gossiper.config.credentials()
+        admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, require_operator(server, tls))
 
     @asynccontextmanager
     async def _handle(self, context: Context, keyspace: str = "") -> AsyncIterator[None]:
@@ -199,13 +200,34 @@ class ShardedGossipAdmin(GossipAdmin):
             )
         self._check_roster_is_known()
 
+    def _add_application_members(self, response: gossip_pb.GetRevocationsResponse) -> None:
+        roster, entries = self._sharded_node.roster, {entry.host_id: entry for entry in response.members}
+        for host_id, member in roster.members.items():
+            entry = entries.get(host_id) or response.members.add(endpoint=member.endpoint, host_id=host_id)
+            entry.certificate = entry.certificate or member.certificate
+            entry.departed = roster.is_removed(member)
+
+    def _expand_host_id(self, prefix: str) -> str:
+        """Return the host id in the roster or in gossip that starts with ``prefix``, or ``prefix`` if there is none."""
+        node = self._sharded_node
+        known_ids = {*node.roster.members, *(view.host_id for view in node.gossiper.members() if view.host_id)}
+        matches = [host_id for host_id in known_ids if host_id.lower().startswith(prefix.lower())]
+        if not prefix or (len(matches) > 1 and prefix not in matches):
+            raise ValueError(f"host id prefix {prefix!r} is ambiguous; use a longer prefix")
+        return matches[0] if len(matches) == 1 else prefix
+
+    def _find_removal_target(self, name: str) -> RemovalTarget:
+        node = self._sharded_node
+        member = node.roster.members.get(self._expand_host_id(name))
+        if member is None:
+            return super()._find_removal_target(name)
+        if any(view.host_id == member.host_id and view.status != Status.REMOVED for view in node.gossiper.members()):
+            return super()._find_removal_target(member.host_id)
+        return RemovalTarget(member.host_id, member.endpoint, member.generation, "")  # Gossip has forgotten it.
+
     async def _remove(self, request: gossip_pb.RemoveRequest) -> gossip_pb.RemoveResponse:
         node, members = self._sharded_node, self._sharded_node.roster.members
-        known_ids = {*members, *(view.host_id for view in node.gossiper.members() if view.host_id)}
-        matches = [host_id for host_id in known_ids if host_id.lower().startswith(request.host_id.lower())]
-        if not request.host_id or (len(matches) > 1 and request.host_id not in matches):
-            raise ValueError(f"host id prefix {request.host_id!r} is ambiguous; use a longer prefix")
-        host_id = matches[0] if len(matches) == 1 else request.host_id
+        host_id = self._expand_host_id(request.host_id)
         if host_id not in members:  # For example, a seed or a witness that runs without a store.
             self._check_roster_is_known()
             return await super()._remove(request)

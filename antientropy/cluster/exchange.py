@@ -18,7 +18,7 @@ from typing import Final
 import grpc
 
 from antientropy.cluster import codec
-from antientropy.cluster.ring import Ring
+from antientropy.cluster.ring import DIGEST_KEY, Ring
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import Member, PartitionState, Roster
 from antientropy.core.tokens import TokenRange
@@ -28,13 +28,13 @@ from antientropy.rpc.codec import decode_purge_watermarks, encode_purge_watermar
 from antientropy.rpc.transport import CallError
 from antientropy.service import RepairService
 from antientropy.v1 import repair_pb2 as pb
-from gossiper import AsyncGossiper, EndpointView, GossipError, Status
+from gossiper import ApplicationState, AsyncGossiper, EndpointView, GossipError, Status
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
 
-#: The gossip key under which a member publishes the digest of its roster.
-DIGEST_KEY: Final = "antientropy.roster"
+#: With TLS, the gossip key under which a member publishes its consent to its own removal, or to its predecessors'.
+CONSENT_KEY: Final = "antientropy.consent"
 #: The number of peers with a different roster that a member contacts per gossip interval.
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
@@ -191,6 +191,9 @@ class RosterExchange:
         if len(response.watermarks) != len(WATERMARK_KEYS) * request.with_watermarks:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
         columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
+        if host_id in ring.roster.members:
+            removed_ids = {member.host_id for member in ring.roster.members.values() if roster.is_removed(member)}
+            ring.reported_removals[host_id] = removed_ids
         if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
             return None
         # A peer that remembers a later entry from before a restore has not saved this one.
@@ -209,9 +212,9 @@ class RosterExchange:
         """
         ring, gossiper = self._ring, self._gossiper
         views = gossiper.members()
-        await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
-        if removals := _find_removals(views, ring.roster, ring.host_id):
-            await ring.merge(Roster(removed=removals))
+        await ring.update_member(self._refresh_entry)
+        if (removals := self._find_removals(views)).removed:
+            await ring.merge(removals)
         peers = [
             (view.host_id, view.endpoint)
             for view in sorted(views, key=lambda view: view.endpoint)
@@ -228,11 +231,53 @@ class RosterExchange:
             await ring.update(self._create_cluster)
         await self._publish()
 
+    def _refresh_entry(self, roster: Roster) -> Member:
+        member, signatures = roster.members[self._ring.host_id], self._ring.signatures
+        # A new signature spreads only with a new version. Newcomers need it once the old CA has been retired.
+        is_renewed = signatures is not None and member.certificate != signatures.certificate
+        return replace(member, generation=self._gossiper.generation, sequence=member.sequence + is_renewed)
+
+    def _find_removals(self, views: Iterable[EndpointView]) -> Roster:
+        """Return the removals of the other members that have left, been removed or been replaced.
+
+        Gossip knows nothing about rows. A member that has the only complete copy of a partition therefore stays in the
+        roster, until it has returned and handed the partition off, or until an operator forces its removal.
+        """
+        ring, removals = self._ring, Roster()
+        for view in views:
+            gone = [(view.host_id or "", view.generation)] if view.status in _GONE_STATUSES else []
+            for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
+                member = ring.roster.members.get(host_id)
+                if member is None or host_id == ring.host_id or member.joined > generation:
+                    continue
+                proof = view.get(ApplicationState.ORDER) or view.get(CONSENT_KEY) or ""
+                removal = Roster(removed={host_id: generation}, proofs={host_id: proof})
+                roster = ring.roster.merge(removals)
+                if host_id in roster.members and not roster.find_sole_sources(host_id):
+                    with suppress(PeerMessageError):  # The member stays until the consent arrives or an operator acts.
+                        removals = removals.merge(ring.verify(removal))
+        return removals
+
+    async def publish_consent(self, *, is_leaving: bool) -> None:
+        """With TLS, publish the proof with which peers remove this member's predecessors, and itself if it is leaving.
+
+        Raises:
+            GossipError: Gossip is disabled.
+        """
+        ring, gossiper = self._ring, self._gossiper
+        view = gossiper.member(gossiper.endpoint)
+        if ring.signatures is None or view is None:
+            return
+        removals = [*view.replaces, *([(ring.host_id, gossiper.generation)] if is_leaving else [])]
+        if is_leaving or (removals and view.get(CONSENT_KEY) is None):
+            await gossiper.publish({CONSENT_KEY: ring.signatures.sign_consent(removals)})
+
     async def _publish(self) -> None:
         ring, gossiper = self._ring, self._gossiper
         view = gossiper.member(gossiper.endpoint)
         # An operator may have disabled gossip. The next round tries again.
         with suppress(GossipError):
+            await self.publish_consent(is_leaving=False)
             if view is not None and view.get(DIGEST_KEY) != ring.digest:
                 await gossiper.publish({DIGEST_KEY: ring.digest})
             if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
@@ -272,20 +317,3 @@ class RosterExchange:
         if founder != ring.host_id:
             return f"waiting for {roster.endpoints[founder]} to create it"
         return "this node replaces another, so it waits for the existing cluster" if gossiper.config.replace else ""
-
-
-def _find_removals(views: Iterable[EndpointView], roster: Roster, local_id: str) -> dict[str, int]:
-    """Return the generation of each other member of ``roster`` that has left, been removed or been replaced.
-
-    Gossip knows nothing about rows. A member that has the only complete copy of a partition therefore stays in the
-    roster, until it has returned and handed the partition off, or until an operator forces its removal.
-    """
-    removals: dict[str, int] = {}
-    for view in views:
-        gone = [(view.host_id or "", view.generation)] if view.status in _GONE_STATUSES else []
-        for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
-            member = roster.members.get(host_id)
-            if member and host_id != local_id and member.joined <= generation and not roster.find_sole_sources(host_id):
-                removals[host_id] = generation
-                roster = roster.merge(Roster(removed=removals))
-    return removals

@@ -22,10 +22,10 @@ from antientropy.cluster.admin import (
     ShardedRepairAdmin,
     build_ring_overview,
 )
-from antientropy.cluster.exchange import DIGEST_KEY, RosterExchange
+from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.node import ReplicaNode
-from antientropy.cluster.ring import REMOVED_MESSAGE, Ring
+from antientropy.cluster.ring import DIGEST_KEY, REMOVED_MESSAGE, Ring
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import partition_of
@@ -175,6 +175,10 @@ class ShardedNode(ReplicaNode):
         await super().start()
 
     async def _start_repair(self) -> None:
+        if (tls := self.gossiper.config.credentials()) is not None:
+            from antientropy.cluster.signatures import RosterSignatures  # noqa: PLC0415 - an optional dependency
+
+            self._ring.signatures = RosterSignatures(tls, self._clock)
         await self._ring.open(self._replication_factor)
         self._is_joining = not self._ring.member.find_partitions(PartitionState.COMPLETE)
         await super()._start_repair()
@@ -229,6 +233,7 @@ class ShardedNode(ReplicaNode):
             if is_known and self._handoff.status().is_idle:
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
+                await self._exchange.publish_consent(is_leaving=True)
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
                     self._leave_report = await self.gossiper.leave()
                 self._has_left = True
@@ -261,7 +266,8 @@ class ShardedNode(ReplicaNode):
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
 
         Args:
-            server: A server that has not been started yet, and that only operators can reach.
+            server: A server that has not been started yet. With ``tls``, the services require an operator's
+                certificate. Without it, make sure that only operators can reach the server.
         """
         ShardedGossipAdmin(self, self._application).register(server)
         ShardedRepairAdmin(self, self.repair_service, self.scheduler, self._clock).register(server)
@@ -542,27 +548,21 @@ class ShardedNode(ReplicaNode):
             raise ClusterError(f"cannot remove {host_id}: it {state}")
         if not force:
             self._check_removal(host_id, len(replies) + 1)
+        self._check_order(member, order)
         if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
             self.gossiper.remove(host_id, order=order)
-        else:
-            self._check_order(self.roster.members.get(host_id, member), order)
-        await self._ring.merge(Roster(removed={host_id: member.generation}))
+        await self._ring.merge(Roster(removed={host_id: member.generation}, proofs={host_id: order}))
         await self._exchange.exchange_with(self.roster.members)
 
     def _check_order(self, member: Member, order: str) -> None:
-        """Verify the operator's order for a member that gossip has forgotten, as gossip does for the others."""
-        tls = self.gossiper.config.credentials()
-        if tls is None or tls.optional:
+        """Check that the operator's order is current, and that the peers will accept it."""
+        tls, signatures = self.gossiper.config.credentials(), self._ring.signatures
+        if tls is None or signatures is None or (tls.optional and not order):
             return
-        from peerkit.tls.signatures import SignatureError, verify_order  # noqa: PLC0415 - an optional dependency
-
-        try:
-            command, generation_max = verify_order(tls, order)
-        except (SignatureError, ValueError) as error:
-            raise ClusterError(f"cannot remove {member.host_id}: {error}") from None
-        action, _, prefix = command.partition(" ")
-        if action != "remove" or not member.host_id.startswith(prefix) or member.generation > generation_max:
-            raise ClusterError(f"cannot remove {member.host_id}: the operator's order {command!r} does not cover it")
+        if not order:
+            raise ClusterError(f"cannot remove {member.host_id}: with TLS, an operator must sign; use nodetool --tls")
+        if error := signatures.find_proof_error(order, member.host_id, member.generation, member, is_in_use=True):
+            raise ClusterError(f"cannot remove {member.host_id}: {error}")
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:
         roster = self.roster

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from antientropy.errors import AntiEntropyError
-from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
+from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError, RemovalTarget
 from gossiper.testing import MemoryTransport, VirtualClock
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.tls.ca import issue_certificate
@@ -59,7 +59,6 @@ class Machine:
     ) -> None:
         self.number = number
         self.endpoint = f"10.0.0.{number}:7000"
-        self.host_id = str(uuid.UUID(int=rng.getrandbits(128), version=4))
         self.clock = VirtualClock()
         self.directory = directory
         self.slow_disk_seconds = 0.0
@@ -73,6 +72,7 @@ class Machine:
         self.rng = rng
         self.settings = settings
         self.ca_directory = ca_directory
+        self.host_id = self._make_host_id()
         self._run_count = 0
         self._move_count = 0
         self._lifecycle_lock = asyncio.Lock()
@@ -105,22 +105,30 @@ class Machine:
         )
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
+    def _make_host_id(self) -> str:
+        host_id, tls = str(uuid.UUID(int=self.rng.getrandbits(128), version=4)), self._get_certificate()
+        return host_id if tls is None else Tls(tls).identity.make_host_id(host_id)
+
     def _get_certificate(self) -> Path | None:
+        """Return the certificate for this address. All share one identity, so any node may replace any other."""
         if self.ca_directory is None:
             return None
         host = self.endpoint.partition(":")[0]
-        target = self.ca_directory / f"{self.host_id} {host}"
+        target = self.ca_directory / host
         if not target.exists():
-            issue_certificate(self.ca_directory, target, NODE, name=self.host_id, hosts=[host])
+            issue_certificate(self.ca_directory, target, NODE, name="simulation", hosts=[host])
         return target
 
-    def sign_as_operator(self, order: str) -> str:
-        """Return ``order`` signed by the operator, or an empty string if TLS is disabled."""
-        if self.ca_directory is None:
-            return ""
-        return sign_order(
-            Tls(self.ca_directory / OPERATOR), Order(*order.split(), *[int(self.clock.now().wall) + 60] * 2)
-        )
+    def sign_as_operator(self, member: AsyncGossiper, action: str, name: str) -> str:
+        """Return the operator's order for the host id or endpoint ``name``, or an empty string if TLS is disabled."""
+        return "" if self.ca_directory is None else self.sign_removal(action, member.find_removal_target(name))
+
+    def sign_removal(self, action: str, target: RemovalTarget) -> str:
+        """Return the operator's order for ``target``."""
+        assert self.ca_directory is not None
+        expires_at = int(self.clock.now().wall) + 60
+        order = Order(action, target.host_id, target.generation, expires_at, target.endpoint, target.replaces)
+        return sign_order(Tls(self.ca_directory / OPERATOR), order)
 
     async def discard_node(self, node: Any) -> None:
         """Release the resources of a killed node."""
@@ -183,7 +191,7 @@ class Machine:
 
     def reset_as_new_node(self) -> None:
         """Assign a new host id and delete the gossip directory, so that the next start creates a new node."""
-        self.host_id = str(uuid.UUID(int=self.rng.getrandbits(128), version=4))
+        self.host_id = self._make_host_id()
         shutil.rmtree(self.gossip_directory, ignore_errors=True)
 
     def move(self) -> None:

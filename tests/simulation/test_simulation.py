@@ -69,6 +69,11 @@ def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
     assert {"writes accepted", "deletes accepted", "rows dropped", "tombstones purged"} <= counts.keys()
 
 
+def test_sharded_cluster_with_tls_keeps_writes_and_deletions_through_handoffs() -> None:
+    for seed in (1, 2, 3):
+        assert_no_violation(Options(seed=seed, sharded=True, tls=True, seconds=SHARDED_SECONDS))
+
+
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
     assert SHARDED_FAULTS.keys() == SHARDED_RATES.keys()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Final, cast
 
@@ -126,9 +127,10 @@ async def remove(
         await world.hold_fault(2.0)
         operators = [other for other in world.members if other not in (machine, *bystanders) and other.disk.is_trusted]
         world.oracle.removable.add(host_id)
-        if operators and await world.operate(
-            rng.choice(operators), f"remove {host_id[:4]}", lambda node: node.remove(host_id, force=force)
-        ):
+        if not operators:
+            continue
+        host = rng.choice(operators)
+        if await world.operate(host, f"remove {host_id[:4]}", partial(host.remove, host_id=host_id, force=force)):
             break
     await world.hold_fault(seconds)
     world.network.cut_off([machine.endpoint], endpoints, "both", heal=True)

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode
 from antientropy.cluster.admin import JOINING_KEY
-from antientropy.cluster.exchange import DIGEST_KEY
+from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.coordinator.coordinator import RepairCoordinator
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
@@ -97,6 +97,7 @@ class ShardedWorld(World):
             oracle=self.oracle,
             replication_factor=self.replication_factor,
             schedule=self._schedule,
+            ca_directory=self._ca_directory,
         )
         machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
         self.machines.append(machine)

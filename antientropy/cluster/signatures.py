@@ -1,0 +1,151 @@
+"""Signs and verifies the roster of a cluster with TLS, so that members can forward it but cannot forge it.
+
+Each member signs its own entry. A removal needs a proof, which is either an operator's order, or the *consent* of a
+certificate that may use the host ID. A member consents when it leaves, and a replacement consents for its predecessor.
+
+Entries and consents stay valid after their certificates have expired or been revoked, because a member that is down
+keeps its partitions indefinitely, and every newcomer must learn of it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+from antientropy.cluster import codec
+from antientropy.core.roster import Member, Roster
+from antientropy.errors import PeerMessageError
+from antientropy.limits import REMOVED_MEMBERS_MAX
+from gossiper.core.endpoints import parse_endpoint
+from peerkit.tls.credentials import Tls
+from peerkit.tls.orders import verify_order
+from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_signature
+
+_ENTRY_PURPOSE: Final = "roster entry"
+_CONSENT_PURPOSE: Final = "roster removal"
+_CONSENT_PREFIX: Final = "consent "
+
+
+class RosterSignatures:
+    """A signer and verifier of rosters.
+
+    Args:
+        tls: The credentials to sign with and to verify against.
+        clock: A function that returns the current time in seconds since the epoch.
+    """
+
+    def __init__(self, tls: Tls, clock: Callable[[], float]) -> None:
+        self._tls = tls
+        self._clock = clock
+
+    @property
+    def certificate(self) -> str:
+        """This node's current certificate, in the form in which it accompanies an entry."""
+        return get_certificate(self._tls)
+
+    def sign_entry(self, member: Member) -> Member:
+        """Return a signed copy of this member's entry."""
+        certificate, signature = sign(self._tls, _ENTRY_PURPOSE, codec.serialize_entry(member))
+        return replace(member, certificate=certificate, signature=signature)
+
+    def sign_consent(self, removals: Iterable[tuple[str, int]]) -> str:
+        """Return a proof for the removal of each host ID, up to the given generation."""
+        text = json.dumps(dict(removals))
+        return _CONSENT_PREFIX + " ".join((*sign(self._tls, _CONSENT_PURPOSE, text.encode()), text))
+
+    def verify(
+        self, local: Roster, other: Roster, alive_ids: Collection[str], reports: Mapping[str, Collection[str]]
+    ) -> Roster:
+        """Verify everything in ``other`` that would change ``local``.
+
+        Args:
+            local: This member's roster.
+            other: The roster to merge into it.
+            alive_ids: The host IDs that gossip considers alive.
+            reports: The host IDs that each member has reported as removed, in a reply that only it could have sent.
+
+        Returns:
+            A copy of ``other`` that has only the valid proofs of new removals.
+
+        Raises:
+            PeerMessageError: An entry is not signed by its member, or a member is removed without a proof.
+        """
+        for member in other.members.values():
+            known = local.members.get(member.host_id)
+            is_known = known is not None and (
+                member.version < known.version
+                or (member, member.certificate, member.signature) == (known, known.certificate, known.signature)
+            )
+            if not (is_known or local.is_removed(member) or self._tls.optional):
+                self._verify_entry(member)
+        proofs = {}
+        is_overflowing = len(local.removed.keys() | other.removed.keys()) > REMOVED_MEMBERS_MAX
+        for host_id, generation in other.removed.items():
+            if generation <= local.removed.get(host_id, -1):
+                continue
+            target, is_alive = local.members.get(host_id) or other.members.get(host_id), host_id in alive_ids
+            voters = [voter for voter in local.members if voter in alive_ids and voter != host_id]
+            is_confirmed = not voters or 2 * sum(host_id in reports.get(voter, ()) for voter in voters) > len(voters)
+            proof = other.proofs.get(host_id, "")
+            error = self.find_proof_error(proof, host_id, generation, target, is_in_use=is_alive and not is_confirmed)
+            # Old removals have no proof. They are history that a newcomer needs, and harm nobody that it knows.
+            has_effect = is_overflowing or (is_alive if target is None else target.joined <= generation)
+            if not error:
+                proofs[host_id] = proof
+            elif has_effect and not self._tls.optional:
+                raise PeerMessageError(
+                    f"rejected the removal of {host_id}: {error}; if it is gone, run nodetool removenode on this node"
+                )
+        return replace(other, proofs=proofs)
+
+    def _verify_entry(self, member: Member) -> None:
+        data = codec.serialize_entry(member)
+        try:
+            signer = verify_signature(
+                self._tls, _ENTRY_PURPOSE, member.certificate, member.signature, data, historical=True
+            )
+            if not signer.can_use_host_id(member.host_id):
+                error = f"it was signed by {signer}"
+            elif not signer.covers_host(parse_endpoint(member.endpoint)[0]):
+                error = f"the certificate of {signer} is not valid for that address"
+            else:
+                return
+        except (SignatureError, ValueError) as cause:
+            error = f"{cause}; if that member is down, start it with a current certificate or remove it"
+        raise PeerMessageError(f"rejected the roster entry of {member.host_id} at {member.endpoint}: {error}")
+
+    def find_proof_error(
+        self, proof: str, host_id: str, generation: int, member: Member | None, *, is_in_use: bool
+    ) -> str:
+        """Return the reason why ``proof`` does not justify a removal, or an empty string if it does.
+
+        Args:
+            proof: An operator's signed order, or the result of :meth:`sign_consent`.
+            host_id: The host ID to remove.
+            generation: The highest generation to remove.
+            member: The entry of the member to remove, if it is known.
+            is_in_use: Whether the member is alive, and no majority has removed it yet. An order that was never carried
+                out must not be kept and used later, but one that was must still reach the members that missed it.
+        """
+        try:
+            if proof.startswith(_CONSENT_PREFIX):
+                return self._find_consent_error(proof.removeprefix(_CONSENT_PREFIX), host_id, generation)
+            order, signer = verify_order(self._tls, proof, historical=not is_in_use)
+        except (SignatureError, ValueError) as error:
+            return str(error) if proof else "neither an operator nor the member has signed it"
+        if self._tls.is_revoked(signer):
+            return f"the certificate of {signer}, who ordered it, has been revoked"
+        if order.action not in {"remove", "assassinate"} or order.target != host_id or generation > order.generation:
+            return f"the operator's order is to {order.action} {order.target} in generation {order.generation}"
+        if is_in_use and member and (self._clock() > order.expires_at or member.generation > order.generation):
+            return "the operator's order has expired, or the member has restarted since it was signed"
+        return ""
+
+    def _find_consent_error(self, consent: str, host_id: str, generation: int) -> str:
+        certificate, signature, text = consent.split(" ", 2)
+        signer = verify_signature(self._tls, _CONSENT_PURPOSE, certificate, signature, text.encode(), historical=True)
+        removals = json.loads(text) if signer.can_use_host_id(host_id) else None
+        is_covered = isinstance(removals, dict) and removals.get(host_id) == generation
+        return "" if is_covered else f"{signer} cannot consent to it"
