@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from peerkit.interrupts import EXIT_INTERRUPTED
-from peerkit.logs import format_rfc3339
+from peerkit.logs import escape_unprintable, format_rfc3339
 
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
@@ -83,6 +83,11 @@ def print_result(output: str, content: Mapping[str, Any], text: str = "") -> Non
         click.echo(format_json_line(content))
     elif text:
         click.echo(text)
+
+
+def escape_lines(text: str) -> str:
+    """Return ``text`` with its line feeds, but with all other unprintable characters escaped."""
+    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
 def format_json_line(content: Mapping[str, Any]) -> str:
@@ -187,7 +192,7 @@ def _report_failure(name: str, lines: Sequence[str], status: int) -> int:
             if any(isinstance(handler.formatter, _JsonLinesFormatter) for handler in logging.root.handlers):
                 logging.getLogger(name).error("%s", line)
             else:
-                click.echo(f"{name}: {line}", err=True)
+                click.echo(f"{name}: {escape_lines(line)}", err=True)  # The message may quote a server.
     return status
 
 

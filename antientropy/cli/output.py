@@ -192,9 +192,10 @@ def make_csv_writer() -> ResultWriter:
     """Print the CSV header and return a writer that prints one line per differing value.
 
     Returns:
-        The writer. For a row that exists in only one table, it prints a line for every column.
+        The writer. For a row that exists in only one table, it prints a line for every column. Control characters are
+        escaped on a terminal, and are exact in a file or a pipe.
     """
-    writer = csv.writer(sys.stdout)
+    writer, is_terminal = csv.writer(sys.stdout), sys.stdout.isatty()
     writer.writerow(("table", "key", "difference", "column", "a", "b"))
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
@@ -204,7 +205,8 @@ def make_csv_writer() -> ResultWriter:
             first, second = row.first or {}, row.second or {}
             difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
             for column in row.columns or (first or second):
-                writer.writerow((result.table, key, difference_type, column, first.get(column), second.get(column)))
+                cells = (result.table, key, difference_type, column, first.get(column), second.get(column))
+                writer.writerow([cell and escape_controls(cell) for cell in cells] if is_terminal else cells)
 
     return write
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -14,14 +15,17 @@ import click
 
 from antientropy.cli.options import check_table_options, selection_options, table_options
 from antientropy.cli.output import choose_exit_status, report_table_error, show_progress
+from antientropy.cli.process import redact_arguments
 from antientropy.tables.sync import RepairRun, TableRepair, format_counts
 from antientropy.tables.values import escape_controls
-from peerkit.cli import format_json_line, output_option
+from peerkit.cli import escape_lines, format_json_line, output_option
 
 #: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
 _SQL_PREVIEW_LINES: Final = 15
 #: The number of characters of each previewed line.
 _SQL_PREVIEW_WIDTH: Final = 500
+#: The permissions of a new script, which contains the values of rows.
+_SQL_FILE_MODE: Final = 0o600
 #: The JSON keys that differ from the corresponding attribute names of :class:`TableRepair`.
 _JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"}
 _EPILOG: Final = """\b
@@ -95,7 +99,11 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
 
 def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
     statements.seek(0)
-    if path is not None:
+    if str(path) == "-" and sys.stdout.isatty():
+        sys.stdout.writelines(map(escape_lines, statements))  # Values are already escaped, but names cannot be.
+    elif path is not None:
+        if str(path) != "-" and not path.exists():
+            path.touch(_SQL_FILE_MODE)
         with click.open_file(str(path), "w", encoding="utf-8") as sql_file:
             shutil.copyfileobj(statements, sql_file)
     elif output == "text":
@@ -111,6 +119,8 @@ def _print_results(results: Sequence[TableRepair], output: str, *, applied: bool
     for result in results:
         if output == "json":
             content = {_JSON_KEY_BY_FIELD.get(name, name): value for name, value in asdict(result).items()}
+            if result.error:  # A misplaced URL is taken for a table name.
+                content |= {"table": redact_arguments(result.table), "error": redact_arguments(result.error)}
             click.echo(format_json_line(content | {"completed": result.completed}))
         elif not result.error or (
             applied and (result.inserted or result.updated or result.deleted or result.unconfirmed)

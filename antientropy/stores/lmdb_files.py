@@ -154,7 +154,7 @@ def lock_directory(path: Path) -> FileLock:
         StoreError: The path is not a directory, or cannot be written.
     """  # noqa: DOC501 - _make_store_error() returns a StoreError
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(0o700, parents=True, exist_ok=True)  # Otherwise every local user could read the rows.
         return lock_file(path / "owner.lock")
     except BlockingIOError as error:
         raise StoreInUseError(

@@ -91,7 +91,7 @@ class ClusterPage:
 
     def _handle_action(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
-            length = min(int(environ.get("CONTENT_LENGTH") or 0), _REQUEST_BYTES_MAX)
+            length = max(0, min(int(environ.get("CONTENT_LENGTH") or 0), _REQUEST_BYTES_MAX))
             request = json.loads(environ["wsgi.input"].read(length))
             if not secrets.compare_digest(str(request["token"]).encode(), self._token.encode()):
                 return respond(start_response, "403 Forbidden", "text/plain", "invalid token; reload the page\n")

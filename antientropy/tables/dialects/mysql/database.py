@@ -6,6 +6,7 @@ These servers have no transaction-local settings, so the settings last until the
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -82,6 +83,9 @@ _OVERFLOW_OPERAND: Final = str(2**64 - 1)
 #: The room that a packet needs besides its statements.
 _PACKET_OVERHEAD_BYTES: Final = 1_024
 _PACKET_BYTES_TARGET: Final = 2**20
+_TLS_PARAMETERS: Final = frozenset(
+    ("ssl_ca", "ssl_cert", "ssl_key", "ssl_key_password", "ssl_disabled", "ssl_verify_cert", "ssl_verify_identity")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,14 +113,55 @@ def connect(url: str, *, writable: bool) -> Mysql:
 def parse_connection_options(url: str) -> dict[str, Any]:
     """Return the PyMySQL arguments for ``url``. Query parameters such as ``unix_socket`` are passed on unchanged."""
     parts = urlsplit(url)
+    parameters = parse_qsl(parts.query, keep_blank_values=True)
     return {
         "host": parts.hostname or "localhost",
         "port": parts.port or 3306,
         "user": unquote(parts.username or "") or None,
         "password": unquote_to_bytes(parts.password or ""),
         "database": unquote(parts.path.removeprefix("/")) or None,
-        **dict(parse_qsl(parts.query)),
+        **{name: value for name, value in parameters if value and name not in _TLS_PARAMETERS},
+        **_parse_tls_options({name: value for name, value in parameters if name in _TLS_PARAMETERS}),
     }
+
+
+def _parse_tls_options(parameters: dict[str, str]) -> dict[str, Any]:
+    """Return the PyMySQL arguments for the TLS parameters of a URL. Any of them requires a verified server by default.
+
+    They are not passed on, because PyMySQL takes the text "false" for true, ignores ``ssl_ca`` unless verification is
+    requested too, and ignores ``ssl_verify_identity`` without ``ssl_ca``.
+
+    Raises:
+        ValueError: A parameter is empty or invalid, or contradicts another one.
+        OSError: A certificate or key cannot be loaded.
+    """
+    if not parameters:
+        return {}
+    for name, value in parameters.items():
+        if not value:  # An unset shell variable must not change whom the client trusts.
+            raise ValueError(f"{name} is empty")
+    if _parse_flag(parameters, "ssl_disabled", default=False):
+        if len(parameters) > 1:
+            raise ValueError("ssl_disabled cannot be combined with other TLS parameters")
+        return {"ssl_disabled": True}
+    verifies_certificate = _parse_flag(parameters, "ssl_verify_cert", default=True)
+    verifies_host = _parse_flag(parameters, "ssl_verify_identity", default=verifies_certificate)
+    if verifies_host and not verifies_certificate:
+        raise ValueError("ssl_verify_identity requires ssl_verify_cert")
+    context = ssl.create_default_context(cafile=parameters.get("ssl_ca"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # The certificates that MySQL generates would fail this check.
+    context.check_hostname = verifies_host
+    context.verify_mode = ssl.CERT_REQUIRED if verifies_certificate else ssl.CERT_NONE
+    if "ssl_cert" in parameters:
+        context.load_cert_chain(parameters["ssl_cert"], parameters.get("ssl_key"), parameters.get("ssl_key_password"))
+    return {"ssl": context}
+
+
+def _parse_flag(parameters: dict[str, str], name: str, *, default: bool) -> bool:
+    value = parameters.get(name, str(default)).lower()
+    if value not in {"true", "1", "false", "0"}:
+        raise ValueError(f"{name} must be true or false")
+    return value in {"true", "1"}
 
 
 class Mysql(Server):
@@ -137,6 +182,7 @@ class Mysql(Server):
                 **parse_connection_options(url),
                 "charset": "utf8mb4",  # Any other would replace characters with question marks.
                 "use_unicode": True,
+                "local_infile": False,  # Otherwise the server could request any file of this machine.
                 "autocommit": True,
                 "client_flag": CLIENT.FOUND_ROWS | (CLIENT.MULTI_STATEMENTS if writable else 0),
             }
