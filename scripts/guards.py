@@ -94,7 +94,7 @@ def find_tests(root: Path = ROOT) -> dict[str, list[str]]:
 
 
 def run_test(tree: Path, node_id: str) -> tuple[str, str]:
-    """Run one test in `tree`. Return its outcome (passed, failed, skipped or error) and the first line of the reason."""
+    """Run one test in `tree`. Return its outcome (passed, failed, skipped or error) and the reason."""
     report = tree / "report.xml"
     report.unlink(missing_ok=True)
     # PYTHONPATH makes child processes import the copy. Cached bytecode could outlive an edit that keeps the file size.

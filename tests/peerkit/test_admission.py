@@ -130,8 +130,13 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
     assert not caplog.messages
 
 
-async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: Harness) -> None:
+async def test_idle_calls_of_one_service_do_not_starve_other_services(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A service still responds while another service has more idle calls than the server's limit."""
+    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)  # Aborting them would also make room.
+    compare: Any = harness.channel.unary_unary(COMPARE)
+    await compare(b"", timeout=10)  # Unverified connections share one read limit among all services.
 
     async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
@@ -139,7 +144,9 @@ async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: H
 
     push: Any = harness.channel.stream_unary(PUSH)
     idle_calls = [push(never_send(), timeout=60) for _ in range(200)]
-    await asyncio.gather(*(call.wait_for_connection() for call in idle_calls))
+    async with asyncio.timeout(20):
+        while sum(not call.done() for call in idle_calls) > 75:  # Three quarters of the server's limit.
+            await asyncio.sleep(0.01)
     reflect: Any = harness.channel.stream_stream(REFLECT)
     for _ in range(20):
         assert [response async for response in reflect(iter([b""]), timeout=20)]

@@ -222,7 +222,9 @@ def hostile_digests(draw: st.DrawFn, honest: CompactDigests) -> CompactDigests:
     base = draw(st.sampled_from([0, 1, -1, honest.base, 2**61 - 1, 1 - 2**61]) | st.integers(-(10**6), 10**6))
     changed = replace(honest, base=draw(st.just(honest.base) | st.just(base)))
     if draw(st.booleans()):
-        symbols, escapes = draw(columns(honest.count))
+        # Random columns are mostly out of range and rejected. These are in range, but far ahead of the clock.
+        far_ahead = np.zeros(honest.count, dtype=np.uint8), np.full(honest.count, 2**40, dtype=np.int64)
+        symbols, escapes = draw(columns(honest.count) | st.just(far_ahead))
         changed = replace(changed, symbols=symbols, escapes=escapes)
     if draw(st.booleans()):
         index, offsets = draw(indexed_values(honest.count))
