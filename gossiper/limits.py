@@ -59,8 +59,9 @@ VALUE_BYTES_MAX: Final = 16 * 1024
 ENDPOINT_STATES_BYTES_MAX: Final = 256 * 1024
 #: The maximum size of the reason in HEALTH. A longer one is truncated, because every change is pushed to all nodes.
 HEALTH_REASON_BYTES_MAX: Final = 256
-#: The part of an endpoint's total that is reserved for managed keys such as STATUS and HEALTH.
-MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 4 * 1024
+#: The part of an endpoint's total that is reserved for managed keys such as STATUS and HEALTH. It has room for
+#: TOKENS and for two signatures with the longest certificate chains, which are a node's and an operator's.
+MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 24 * 1024
 
 # -- leadership --------------------------------------------------------------------------------------------------------
 
@@ -75,16 +76,28 @@ TOKEN_MAX: Final = 2**53 - 1
 USER_EVENT_NAME_BYTES_MAX: Final = 256
 #: The maximum payload size. User events are meant as signals, and every node receives each one several times.
 USER_EVENT_PAYLOAD_BYTES_MAX: Final = 1024
-#: The maximum number of user events in one message. With the longest names and payloads, this many take 0.4 MB.
+#: The maximum number of user events in one message. Verifying the signatures of this many takes about 50 ms.
 USER_EVENTS_PER_MESSAGE_MAX: Final = 256
+#: The maximum size of the user events that a node puts into one message, including their certificates and signatures.
+USER_EVENTS_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 4
+#: The maximum size of an event's encoded signature. That of an RSA-8192 key fits.
+SIGNATURE_BYTES_MAX: Final = 2048
+#: The time for which a signed event is valid. It is also the tolerated difference between two nodes' clocks.
+USER_EVENT_LIFETIME_SECONDS: Final = 300
 #: The maximum query timeout. Every node keeps a query in memory until it times out.
 QUERY_TIMEOUT_MS_MAX: Final = 60_000
 #: The maximum number of endpoints that a query may list. To reach more, filter by an application state.
 QUERY_ENDPOINTS_MAX: Final = 64
 #: The maximum number of keys in the filter of a query. Their values together may be as large as a payload.
 QUERY_WHERE_KEYS_MAX: Final = 8
-#: The maximum lead of a received Lamport time over the local one. Without it, one peer could exhaust every clock.
-LAMPORT_LEAD_MAX: Final = 2**40
+#: A received event advances the Lamport clock to at most this many times the Unix time. Other nodes accept that time
+#: for as far ahead as they accept a generation, so no peer can push a node's clock to where its events are rejected.
+LAMPORT_TIMES_PER_SECOND_MAX: Final = 1_000_000
+
+# -- revocation --------------------------------------------------------------------------------------------------------
+
+#: The maximum number of revocation lists that a node holds. Only operators who sign concurrently create more than one.
+REVOCATION_LISTS_MAX: Final = 8
 
 # -- per-node resources ------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,43 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class FetchRevocationsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRevocationsRequest: _TypeAlias = FetchRevocationsRequest  # noqa: Y015
+
+@_typing.final
+class FetchRevocationsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIGNED_LISTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def signed_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 8 lists, in the order in which the receiver accepted them. See peerkit/tls/revocation.py."""
+
+    def __init__(
+        self,
+        *,
+        signed_lists: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["signed_lists", b"signed_lists"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FetchRevocationsResponse: _TypeAlias = FetchRevocationsResponse  # noqa: Y015
+
+@_typing.final
 class Sender(_message.Message):
     """The sender of a message. The receiver validates it before any other field.
 
@@ -601,6 +638,7 @@ class UserEvent(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     QUERY_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     """The endpoint and generation of the originating node."""
     generation: _builtins.int
@@ -611,6 +649,10 @@ class UserEvent(_message.Message):
     payload: _builtins.bytes
     @_builtins.property
     def query(self) -> Global___QueryTerms: ...
+    @_builtins.property
+    def proof(self) -> Global___EventProof:
+        """Set if the originating node uses TLS. Nodes forward it unchanged."""
+
     def __init__(
         self,
         *,
@@ -620,14 +662,49 @@ class UserEvent(_message.Message):
         name: _builtins.str = ...,
         payload: _builtins.bytes = ...,
         query: Global___QueryTerms | None = ...,
+        proof: Global___EventProof | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["query", b"query"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof", "query", b"query"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload", "query", b"query"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload", "proof", b"proof", "query", b"query"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UserEvent: _TypeAlias = UserEvent  # noqa: Y015
+
+@_typing.final
+class EventProof(_message.Message):
+    """The originating node's signature of a UserEvent. It covers the cluster's name, all other fields of the event, and
+    `host_id` and `expires_at_ms`. gossiper/wire/event_signatures.py defines the signed bytes.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    expires_at_ms: _builtins.int
+    """The Unix time in milliseconds after which nodes that use TLS reject the event."""
+    certificate: _builtins.str
+    """The signer's certificate and the signature, encoded like the CERTIFICATE and SIGNATURE of an endpoint's state."""
+    signature: _builtins.str
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        expires_at_ms: _builtins.int = ...,
+        certificate: _builtins.str = ...,
+        signature: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "expires_at_ms", b"expires_at_ms", "host_id", b"host_id", "signature", b"signature"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EventProof: _TypeAlias = EventProof  # noqa: Y015
 
 @_typing.final
 class QueryTerms(_message.Message):

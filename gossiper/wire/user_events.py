@@ -7,7 +7,7 @@ from itertools import zip_longest
 from typing import Final
 
 from gossiper import limits
-from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
+from gossiper.core.messages import EventProof, Liveness, Opinion, Query, QueryAnswer, UserEvent
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
 
@@ -34,6 +34,9 @@ def encode_user_event(event: UserEvent | Query) -> gossip_pb2.UserEvent:
             opinion_of=event.opinion_of,
         )
         wire.query.CopyFrom(terms)
+    if (proof := event.proof) is not None:
+        wire.proof.host_id, wire.proof.expires_at_ms = proof.host_id, proof.expires_at_ms
+        wire.proof.certificate, wire.proof.signature = proof.certificate, proof.signature
     return wire
 
 
@@ -56,7 +59,17 @@ def _decode_user_event(wire: gossip_pb2.UserEvent) -> UserEvent | Query:
         return _decode_query(wire, endpoint, generation, lamport_time)
     if not name:
         reject("invalid_field", f"a user event from {endpoint} must have a name")
-    return UserEvent(endpoint, name, payload, generation, lamport_time)
+    return UserEvent(endpoint, name, payload, generation, lamport_time, _decode_proof(wire))
+
+
+def _decode_proof(event: gossip_pb2.UserEvent) -> EventProof | None:
+    if not event.HasField("proof"):
+        return None
+    wire = event.proof
+    check_size("the host id of a user event", len(wire.host_id.encode()), limits.KEY_BYTES_MAX)
+    check_size("the certificate of a user event", len(wire.certificate.encode()), limits.VALUE_BYTES_MAX)
+    check_size("the signature of a user event", len(wire.signature.encode()), limits.SIGNATURE_BYTES_MAX)
+    return EventProof(wire.host_id, check_number("expires_at_ms", wire.expires_at_ms), wire.certificate, wire.signature)
 
 
 def _decode_query(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, lamport_time: int) -> Query:
@@ -87,6 +100,7 @@ def _decode_query(wire: gossip_pb2.UserEvent, endpoint: str, generation: int, la
         opinion_of=check_endpoint(terms.opinion_of) if terms.opinion_of else "",
         generation=generation,
         lamport_time=lamport_time,
+        proof=_decode_proof(wire),
     )
 
 

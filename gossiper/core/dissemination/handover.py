@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from gossiper.core.dissemination.recipients import Recipients
-from gossiper.core.dissemination.rumours import BATCH_SECONDS, TIMER_TOLERANCE_SECONDS
+from gossiper.core.dissemination.rumours import BATCH_SECONDS, TIMER_TOLERANCE_SECONDS, take_batch
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.messages import Farewell, GossipDigestAck2, Query, Rumour, UserEvent
 from gossiper.core.state import ClusterState
@@ -208,11 +208,11 @@ class Handover:
                 progress.awaited_peers.add(peer)
                 batches.setdefault(peer, []).append(item)
             self._wake(progress.resend_at)
-        effects: list[Effect] = [
-            Send(peer, self._build_message(items[start : start + USER_EVENTS_PER_MESSAGE_MAX]))
-            for peer, items in batches.items()
-            for start in range(0, len(items), USER_EVENTS_PER_MESSAGE_MAX)
-        ]
+        effects: list[Effect] = []
+        for peer, items in batches.items():
+            while batch := take_batch(items, USER_EVENTS_PER_MESSAGE_MAX):
+                effects.append(Send(peer, self._build_message(batch)))
+                del items[: len(batch)]
         if dropped_count:
             text = f"{dropped_count} broadcast(s) reached no other member: all peers have stopped or are unreachable"
             effects += [Count("gossiper_rumours_dropped_total", "", dropped_count), Warn("undelivered", text)]

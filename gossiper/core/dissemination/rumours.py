@@ -18,8 +18,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, Final
+from itertools import chain, islice
+from typing import Any, Final, TypeVar
 
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.effects import Effect, Send
@@ -37,7 +37,7 @@ from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import Conviction, Query, Rumour, UserEvent
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
-from gossiper.limits import HOPS_MAX
+from gossiper.limits import HOPS_MAX, USER_EVENTS_BYTES_MAX
 
 #: The default number of neighbors to which each node pushes an update.
 FANOUT_DEFAULT: Final = 4
@@ -77,7 +77,11 @@ URGENT_KEYS: Final = frozenset(
     }
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD, ApplicationState.JOB_RUNS})
+#: Upper estimates of the encoded size of a user event without its texts, and of the tag and length of one text.
+_EVENT_OVERHEAD_BYTES: Final = 64
+_TEXT_OVERHEAD_BYTES: Final = 4
 
+_T = TypeVar("_T")
 Update = str | UserEvent | Query
 """The subject of a rumour: an endpoint whose application states or verdict changed, a user event or a query."""
 
@@ -231,7 +235,7 @@ class Rumours:
             self._next_message_at = now + self._fanout / PUSHES_PER_SECOND_MAX
         elif now >= self._next_message_at - TIMER_TOLERANCE_SECONDS:
             rumours, self._queue = self._queue, {}
-            for event in list(islice(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours))):
+            for event in take_batch(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours)):
                 rumours[event] = self._user_event_queue.pop(event)
             effects = self._push(rumours)
             self._next_message_at = now + BATCH_SECONDS + BATCH_SECONDS_PER_POINT * self._health.score
@@ -272,6 +276,28 @@ class Rumours:
                 )
                 effects.append(Send(peer, message))
         return effects
+
+
+def take_batch(items: Iterable[_T], count_max: int) -> list[_T]:
+    """Return the first ``items`` that fit into one message. Only user events and queries count toward its size."""
+    batch: list[_T] = []
+    size_bytes = 0
+    for item in islice(items, count_max):
+        size_bytes += _measure_event(item) if isinstance(item, UserEvent | Query) else 0
+        if size_bytes > USER_EVENTS_BYTES_MAX:
+            break
+        batch.append(item)
+    return batch
+
+
+def _measure_event(event: UserEvent | Query) -> int:
+    """Return an upper estimate of the encoded size of ``event`` in bytes."""
+    texts = [event.endpoint, event.name]
+    if isinstance(event, Query):
+        texts += (event.opinion_of, *event.endpoints, *chain.from_iterable(event.where))
+    if event.proof is not None:
+        texts += (event.proof.host_id, event.proof.certificate, event.proof.signature)
+    return _EVENT_OVERHEAD_BYTES + len(event.payload) + sum(_TEXT_OVERHEAD_BYTES + len(text.encode()) for text in texts)
 
 
 def _add_rumour(rumours: dict[Any, _Rumour], update: Update, rumour: _Rumour) -> None:

@@ -6,11 +6,13 @@ out. The gossiper itself responds to queries for an opinion and for a peer view 
 
 These invariants hold:
 
-1. No node accepts a user event twice. The last ``REPLAY_WINDOW`` Lamport times of each origin are remembered, and older
-   events are dropped, as in RFC 4303, section 3.4.3.
-2. The Lamport time of a new event is higher than that of every event this node has seen (Lamport, 1978).
+1. No node accepts a user event twice while it runs (see ``replay``).
+2. The Lamport time of a new event is higher than that of every event this node has seen (Lamport, 1978), except
+   for times that no clock can have reached by counting.
 3. A node responds to a query at most once, and only if the sender is a known endpoint.
 4. Memory is bounded: both the remembered origins and the open queries have a limit.
+5. With signatures, an event changes nothing until its origin's signature is verified. Responses and acknowledgments are
+   never relayed, so their connection authenticates them.
 
 Source: Serf's user events and queries.
 """
@@ -26,6 +28,7 @@ from typing import Final
 from gossiper.core.dissemination.handover import ABSENT_REASONS, Handover
 from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, encode_view
 from gossiper.core.dissemination.recipients import Recipients
+from gossiper.core.dissemination.replay import ReplayWindows
 from gossiper.core.dissemination.rumours import TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.effects import (
     Broadcast,
@@ -40,24 +43,22 @@ from gossiper.core.effects import (
 from gossiper.core.events import matches
 from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
-from gossiper.core.messages import Opinion, Query, QueryAnswer, QueryResponse, Rumour, UserEvent
+from gossiper.core.messages import EventVerification, Opinion, Query, QueryAnswer, QueryResponse, Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
 from gossiper.errors import PublishError
 from gossiper.limits import (
     GENERATION_AHEAD_SECONDS_MAX,
-    LAMPORT_LEAD_MAX,
+    HOPS_MAX,
+    LAMPORT_TIMES_PER_SECOND_MAX,
     QUERY_ENDPOINTS_MAX,
     QUERY_TIMEOUT_MS_MAX,
     QUERY_WHERE_KEYS_MAX,
+    USER_EVENT_LIFETIME_SECONDS,
     USER_EVENT_NAME_BYTES_MAX,
     USER_EVENT_PAYLOAD_BYTES_MAX,
 )
 
-#: The size of the replay window, in Lamport times. It exceeds the number of events that are in flight concurrently.
-REPLAY_WINDOW: Final = 1024
-#: The maximum number of origins that have a replay window, which takes about 5 MB in total.
-ORIGINS_MAX: Final = 16_384
 #: The maximum number of incoming queries that await a response. Further queries are ignored.
 INCOMING_QUERIES_MAX: Final = 1024
 #: The target rate of responses to one node, at about 1 ms of CPU each. Large clusters spread their responses over time.
@@ -110,6 +111,8 @@ class UserEvents:
         self.due = math.inf
         self.lamport_time = 0
         """The highest Lamport time that this node has seen."""
+        self.last_rejection = ""
+        """The origin and the error of the last event that was rejected as forged or expired. The engine resets it."""
         self._state = state
         self._rumours = rumours
         self._recipients = recipients
@@ -117,8 +120,7 @@ class UserEvents:
         self._is_closing = False
         self._rng = rng
         self._monitors = monitors
-        self._replay_windows: dict[str, tuple[int, int, int]] = {}
-        """The replay window of each origin: its generation, its latest Lamport time, and a bitmap of seen times."""
+        self._replay_windows = ReplayWindows()
         self._outgoing_queries: dict[int, _OutgoingQuery] = {}
         """The outgoing queries, by Lamport time."""
         self._incoming_queries: dict[tuple[str, int, int], _IncomingQuery] = {}
@@ -152,6 +154,7 @@ class UserEvents:
         check_user_event(user_event)
         self.lamport_time += 1
         stamped_event = replace(user_event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
+        stamped_event = self._sign(stamped_event)
         self._rumours.queue_user_event(stamped_event)
         self._handover.add_event(stamped_event)
         if isinstance(event, QueryRequested) and isinstance(stamped_event, Query):
@@ -159,17 +162,17 @@ class UserEvents:
         return self._deliver(stamped_event)
 
     def handle_rumour(self, message: Rumour) -> list[Effect]:
-        """Deliver the new user events in ``message``, and queue them for forwarding."""
+        """Deliver the new and authentic user events in ``message``, and queue them for forwarding."""
+        state, source = self._state, message.sender.endpoint
+        # The hop count is not signed, so a relay must not be able to end an event's spread with it. Its expiry does.
+        hops = message.hops if state.signatures is None else min(message.hops, HOPS_MAX - 1)
         effects: list[Effect] = []
         for event in message.user_events:
-            if event.lamport_time > self.lamport_time + LAMPORT_LEAD_MAX:
-                self._state.rejected["invalid_lamport_time"] += 1
-            elif event.generation > self._state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
-                self._state.rejected["invalid_generation"] += 1
-            elif event.endpoint != self._state.endpoint and self._record_if_new(event):
-                self.lamport_time = max(self.lamport_time, event.lamport_time)
-                self._rumours.queue_user_event(event, source=message.sender.endpoint, hops=message.hops)
-                self._handover.add_event(event, source=message.sender.endpoint, hops=message.hops)
+            if self._accept(event):
+                time_max = int(state.now.wall * LAMPORT_TIMES_PER_SECOND_MAX)
+                self.lamport_time = max(self.lamport_time, min(event.lamport_time, time_max))
+                self._rumours.queue_user_event(event, source=source, hops=hops)
+                self._handover.add_event(event, source=source, hops=hops)
                 effects += self._deliver(event)
         return effects
 
@@ -177,31 +180,51 @@ class UserEvents:
         """Deliver a peer's answers to this node's queries."""
         return [effect for answer in response.answers for effect in self._handle_answer(answer)]
 
-    def _record_if_new(self, event: UserEvent | Query) -> bool:
-        """Record an event in its origin's replay window, and return True if it has not been seen before."""
-        generation, latest_time, bitmap = self._replay_windows.get(event.endpoint, (0, 0, 0))
-        if event.generation > generation:
-            generation, latest_time, bitmap = event.generation, event.lamport_time, 0
-        age = latest_time - event.lamport_time
-        if event.generation < generation or age >= REPLAY_WINDOW or (age >= 0 and bitmap >> age & 1):
+    def _accept(self, event: UserEvent | Query) -> bool:
+        """Record a peer's event and return True, unless it is invalid, forged or a duplicate."""
+        state = self._state
+        generation_max = state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX
+        if event.lamport_time > generation_max * LAMPORT_TIMES_PER_SECOND_MAX:
+            state.rejected["invalid_lamport_time"] += 1
             return False
-        if age < 0:
-            latest_time, bitmap, age = event.lamport_time, bitmap << min(-age, REPLAY_WINDOW), 0
-        # Reinsert the origin, so that the least recent one is evicted first.
-        self._replay_windows.pop(event.endpoint, None)
-        self._replay_windows[event.endpoint] = (
-            generation,
-            latest_time,
-            (bitmap | 1 << age) & ((1 << REPLAY_WINDOW) - 1),
-        )
-        if len(self._replay_windows) > ORIGINS_MAX:
-            del self._replay_windows[next(iter(self._replay_windows))]
+        if event.generation > generation_max:
+            state.rejected["invalid_generation"] += 1
+            return False
+        if state.signatures is not None and event.proof is not None:
+            age_seconds = USER_EVENT_LIFETIME_SECONDS + (state.now.wall_ms - event.proof.expires_at_ms) / 1000
+            if abs(age_seconds) > USER_EVENT_LIFETIME_SECONDS:
+                state.rejected["expired_event"] += 1
+                self.last_rejection = (
+                    f"{event.endpoint}: its age is {age_seconds:.0f} s, so it is a replay, or the clocks of that node "
+                    f"and this one differ by more than {USER_EVENT_LIFETIME_SECONDS} s"
+                )
+                return False
+        if not self._replay_windows.is_new(event):
+            return False
+        verification = EventVerification()
+        if state.signatures is not None:
+            verification = state.signatures.verify_event(event, state.find_holder_id(event.endpoint, event.generation))
+        if verification.error:
+            state.rejected["forged_event"] += 1
+            self.last_rejection = f"{event.endpoint}: {verification.error}"
+            return False
+        if event.endpoint == state.endpoint:
+            return False
+        self._replay_windows.record(event, verification.signer)
         return True
+
+    def _sign(self, event: UserEvent | Query) -> UserEvent | Query:
+        state = self._state
+        if state.signatures is None:
+            return event
+        host_id = state.get_host_id(state.local_slot) or ""
+        expires_at_ms = state.now.wall_ms + 1000 * USER_EVENT_LIFETIME_SECONDS
+        return replace(event, proof=state.signatures.sign_event(event, host_id, expires_at_ms))
 
     def _deliver(self, event: UserEvent | Query) -> list[Effect]:
         if isinstance(event, Query) and not self._register_incoming(event):
             return []
-        return [Notify(event)]
+        return [Notify(replace(event, proof=None))]
 
     # -- outgoing queries --------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ unknown endpoint, or higher generation         request the full state
 same generation, higher states_version         request the values newer than the local states_version
 same generation, lower states_version          send the values newer than the digest's states_version
 lower generation                               send the full state
-quarantined generation                         ignore the digest
+quarantined generation, or outdated state      ignore the digest
 same generation, higher heartbeat or verdict   apply it from the digest
 same generation, lower heartbeat or verdict    send the local digest
 endpoint missing from the digests              send the full state
@@ -123,6 +123,15 @@ def compare_digests(
         pairs = [(digests.endpoints[i], int(digests.generations[i])) for i in requested_indexes.tolist()]
         requested_indexes = requested_indexes[
             [not is_rejected(endpoint, generation, now.monotonic) for endpoint, generation in pairs]
+        ]
+    if state.outdated:
+        requested_indexes = requested_indexes[
+            [
+                not state.is_outdated(
+                    digests.endpoints[i], digests.generations.item(i), digests.states_versions.item(i)
+                )
+                for i in requested_indexes.tolist()
+            ]
         ]
     requests = DigestColumns(
         tuple(digests.endpoints[i] for i in requested_indexes.tolist()),
@@ -355,9 +364,12 @@ class DigestExchange:
             or len(plain_differences.requests)
             or plain_differences.has_older_verdicts
         )
-        state.record_peer_knowledge(peer, plain_differences.local_generation, plain_differences.local_version)
+        # A sender in another generation may be a different node, which cannot acknowledge anything for the known one.
+        slot = self._table.find_slot(peer)
+        known_peer = peer if slot is not None and self._table.generation[slot] == syn.sender.generation else ""
+        state.record_peer_knowledge(known_peer, plain_differences.local_generation, plain_differences.local_version)
         if compact_differences.local_version:
-            state.record_peer_knowledge(peer, state.sender.generation, compact_differences.local_version)
+            state.record_peer_knowledge(known_peer, state.sender.generation, compact_differences.local_version)
         entry_count = len(syn.digests) + (syn.compact.count if syn.compact is not None else 0)
         return effects + _report_rejected_generations(plain_differences.rejected_generations, entry_count)
 
@@ -439,9 +451,10 @@ class DigestExchange:
 
     # -- ACK2 --------------------------------------------------------------------------------------------------------
 
-    def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+    def handle_ack(self, called_peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Apply an ACK. Return effects that send any requested states, and a plain SYN if differences remain."""
-        state, context = self._state, syn.context
+        # A seed name may resolve to many nodes, so continue with the node that replied.
+        state, context, peer = self._state, syn.context, ack.sender.endpoint
         state.apply(self.assemble(ack), ack.sender.endpoint)
         if len(ack.heartbeats):
             slots = self._table.find_slots(ack.heartbeats.endpoints)
@@ -449,7 +462,8 @@ class DigestExchange:
             state.apply_heartbeats(slots[is_current], ack.heartbeats.heartbeats[is_current], ack.sender.endpoint)
             for verdict in _list_newer_verdicts(state, ack.heartbeats, slots):
                 state.apply_verdict(*verdict)
-        self._record_peer_knowledge(syn, ack)
+        if peer == called_peer:  # The connection authenticates only the address that was called.
+            self._record_peer_knowledge(syn, ack)
         states_to_send = resolve_requests(state, ack.requests) if len(ack.requests) else []
         kind, differs = "plain", False
         if isinstance(context, SentColumns) and ack.compact is not None:

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from pages import find_example
 
 from gossiper import AsyncGossiper, Liveness, NotRunningError, PublishError, Query, QueryAnswer, UserEvent
+from gossiper.core.dissemination.replay import REPLAY_WINDOW, ReplayWindows
 from gossiper.core.dissemination.rumours import QUEUED_USER_EVENTS_MAX
-from gossiper.core.dissemination.user_events import REPLAY_WINDOW, RETRY_SECONDS
+from gossiper.core.dissemination.user_events import RETRY_SECONDS
 from gossiper.core.effects import (
     Broadcast,
     Count,
@@ -30,7 +31,6 @@ from gossiper.core.effects import (
     ShutdownRequested,
 )
 from gossiper.core.messages import QueryResponse, Rumour, Sender
-from gossiper.limits import LAMPORT_LEAD_MAX
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
 
@@ -61,15 +61,17 @@ def broadcast(cluster: Cluster, endpoint: str, name: str) -> UserEvent:
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([A, B]), st.integers(1, 3), st.integers(1, 3 * REPLAY_WINDOW)), max_size=60))
 def test_duplicates_are_dropped_and_recent_events_are_accepted(arrivals: list[tuple[str, int, int]]) -> None:
-    user_events, accepted = Cluster(1).engines[A].user_events, set[tuple[str, int, int]]()
+    windows, accepted = ReplayWindows(), set[tuple[str, int, int]]()
     for arrival in arrivals:
         endpoint, generation, time = arrival
         newest = max(((g, t) for e, g, t in accepted if e == endpoint), default=(0, 0))
-        is_new = user_events._record_if_new(UserEvent(endpoint, "x", b"", generation, time))
+        event = UserEvent(endpoint, "x", b"", generation, time)
+        is_new = windows.is_new(event)
         assert not (is_new and arrival in accepted)
         is_recent = generation > newest[0] or (generation == newest[0] and time > newest[1] - REPLAY_WINDOW)
         assert is_new == (is_recent and arrival not in accepted)
         if is_new:
+            windows.record(event)
             accepted.add(arrival)
 
 
@@ -164,7 +166,7 @@ def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
 
 def test_event_from_far_future_does_not_advance_clock_or_block_sender() -> None:
     cluster = make_converged_cluster(2)
-    future_time_event = UserEvent(B, "x", b"", 1, LAMPORT_LEAD_MAX + 1)
+    future_time_event = UserEvent(B, "x", b"", 1, 2**61)
     future_generation_event = UserEvent(B, "x", b"", 2**61, 1)
     message = Rumour(Sender("test", 2, B, 1), (), 1, user_events=(future_time_event, future_generation_event))
     effects = cluster.dispatch(A, RequestReceived(message))
