@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from types import MappingProxyType
@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import Channels, is_cancelling
+from peerkit.rpc.channels import Channels
 from peerkit.tls.credentials import Tls
 
 #: The full name of the gRPC service in ``repair.proto``.
@@ -260,39 +260,46 @@ class GrpcConnection:
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float
     ) -> AsyncGenerator[Message, None]:
         """Send one request and yield the responses."""
-        with _translate_errors(message_timeout_seconds):
-            channel = await self._channels.get(self._endpoint, min(timeout_seconds, message_timeout_seconds))
-            call = self._make_stub(method, channel.unary_stream)(request, timeout=timeout_seconds)
-            try:
-                while True:
+
+        async def start(channel: grpc.aio.Channel, seconds: float) -> tuple[Any, Any]:
+            call = self._make_stub(method, channel.unary_stream)(request, timeout=seconds)
+            calls.callback(call.cancel)
+            async with asyncio.timeout(message_timeout_seconds):
+                return call, await call.read()
+
+        with _translate_errors(message_timeout_seconds), ExitStack() as calls:
+            async with self._channels.stream(self._endpoint, start, timeout_seconds) as started:
+                call, message = started
+                while message is not grpc.aio.EOF:
+                    yield message
                     async with asyncio.timeout(message_timeout_seconds):
                         message = await call.read()
-                    if message is grpc.aio.EOF:
-                        return
-                    yield message
-            finally:
-                call.cancel()
 
     async def request_stream(
         self, method: str, requests: AsyncIterable[Message], timeout_seconds: float, message_timeout_seconds: float
     ) -> Message:
         """Send a stream of requests and return the response."""
-        with _translate_errors(message_timeout_seconds):
-            channel = await self._channels.get(self._endpoint, min(timeout_seconds, message_timeout_seconds))
-            call = self._make_stub(method, channel.stream_unary)(timeout=timeout_seconds)
-            try:
-                async for request in requests:
+
+        async def start(channel: grpc.aio.Channel, seconds: float) -> Any:
+            call = self._make_stub(method, channel.stream_unary)(timeout=seconds)
+            calls.callback(call.cancel)
+            async with asyncio.timeout(message_timeout_seconds):
+                await call.wait_for_connection()
+            return call
+
+        with _translate_errors(message_timeout_seconds), ExitStack() as calls:
+            async with self._channels.stream(self._endpoint, start, timeout_seconds) as call:
+                try:
+                    async for request in requests:
+                        async with asyncio.timeout(message_timeout_seconds):
+                            await call.write(request)
                     async with asyncio.timeout(message_timeout_seconds):
-                        await call.write(request)
-                async with asyncio.timeout(message_timeout_seconds):
-                    await call.done_writing()
-                    return cast("Message", await call)
-            except asyncio.InvalidStateError:
-                # The peer ended the call while messages were still being sent. Awaiting the call raises its status.
-                await call
-                raise
-            finally:
-                call.cancel()
+                        await call.done_writing()
+                        return cast("Message", await call)
+                except asyncio.InvalidStateError:
+                    # The peer ended the call while messages were still being sent. Awaiting the call raises its status.
+                    await call
+                    raise
 
     def _make_stub(self, method: str, make_callable: Callable[..., Any]) -> Callable[..., Any]:
         spec = METHODS[method]
@@ -318,11 +325,6 @@ def _translate_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
         raise CallError(
             grpc.StatusCode.DEADLINE_EXCEEDED, f"the stream made no progress for {message_timeout_seconds:g} s"
         ) from error
-    except asyncio.CancelledError:
-        if is_cancelling():
-            raise
-        detail = "the channel was closed, because the peer has been revoked or this node is stopping"
-        raise CallError(grpc.StatusCode.UNAVAILABLE, detail) from None
     except grpc.aio.UsageError as error:
         # The channel was closed while the call was in progress.
         raise CallError(grpc.StatusCode.UNAVAILABLE, str(error)) from error

@@ -7,7 +7,7 @@ A client connects to a single node, and any node can coordinate any request. Bot
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
@@ -422,17 +422,16 @@ class AsyncKeyValueClient:
 
         async def start(stub: Any, _seconds: float) -> tuple[Any, Any]:
             call = stub.Scan(request, timeout=SCAN_SECONDS_MAX)
+            calls.callback(call.cancel)
             return call, await call.read()
 
-        with _translate_errors(self.address):
-            call, reply = await self._stubs.call(self.address, start, self._timeout_seconds)
-            try:
+        with _translate_errors(self.address), ExitStack() as calls:
+            async with self._stubs.stream(self.address, start, self._timeout_seconds) as started:
+                call, reply = started
                 while reply is not grpc.aio.EOF:
                     for row in reply.rows:
                         yield _row_from_pb(row)
                     reply = await call.read()
-            finally:
-                call.cancel()
 
     async def describe(self) -> pb.DescribeNodeResponse:
         """Fetch the node's row counts and its view of the replicas.

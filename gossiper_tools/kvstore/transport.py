@@ -53,7 +53,7 @@ class ReplicaTransport:
 
         After a refused connection, a channel backs off before it retries, and fails all calls in the meantime.
         """
-        self._stubs.forget(endpoint)
+        self._stubs.forget(endpoint, grace_seconds=1.0)
 
     async def close(self) -> None:
         """Close all channels."""

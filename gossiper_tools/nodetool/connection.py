@@ -125,8 +125,13 @@ class NodeClient:
         """
         if self._tls is None:
             return ""
+        try:
+            name = name if action == "remove" else canonical_endpoint(name)
+        except ValueError as error:
+            raise NodetoolError(str(error), ExitStatus.USAGE) from None
         target = self.execute("FindRemovalTarget", name=name)
-        if not _is_named_target(action, name, target):
+        # A malicious node could otherwise obtain an order for any member.
+        if not (target.host_id.startswith(name) if action == "remove" else target.endpoint == name):
             found = escape_unprintable(f"{target.host_id} at {target.endpoint}")
             raise NodetoolError(f"asked for {name}, but the node described {found}; nothing was signed")
         try:
@@ -356,13 +361,3 @@ class NodeClient:
         if code in {grpc.StatusCode.ABORTED, grpc.StatusCode.FAILED_PRECONDITION}:
             raise NodetoolError(f"rejected by {node}: {details}") from None
         raise NodetoolError(f"{node} returned {code.name}: {details}") from None
-
-
-def _is_named_target(action: str, name: str, target: Any) -> bool:
-    """Return True if ``target`` is the member that the operator named. The node that described it may be malicious."""
-    if action == "remove":
-        return bool(target.host_id.lower().startswith(name.lower()))
-    try:
-        return bool(target.endpoint == canonical_endpoint(name))
-    except ValueError:
-        return False

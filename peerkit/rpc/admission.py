@@ -110,7 +110,7 @@ class Authorizer:
         tls: The credentials of this process.
         roles: The roles (``node``, ``client``, ``operator``) that may call.
         allows_plaintext: A function that decides whether a call without a certificate is allowed. It receives the
-            address of the caller, as returned by ``context.peer()``. Calls on the owner's Unix socket are always allowed.
+            address of the caller, as returned by ``context.peer()``. The owner's Unix socket is always allowed.
         checks_issuer: Whether to verify the caller's chain again, because the server may trust other CAs than ``tls``.
     """
 
@@ -365,12 +365,15 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             finally:
                 finish_call(context)
 
+        behavior = handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call
+        return self._make_handler(name, method, behavior)
+
+    def _make_handler(self, name: str, method: Any, behavior: _Behavior) -> Any:
+        if self._authorizer is not None:
+            behavior = self._authorizer.wrap(behavior, allows_revoked=name == REVOCATION_METHOD)
         make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )
-        behavior: _Behavior = handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call
-        if self._authorizer is not None:
-            behavior = self._authorizer.wrap(behavior, allows_revoked=name == REVOCATION_METHOD)
         return make_handler(behavior, None, method.response_serializer)
 
     def _mark_verified(self, connection: str) -> None:

@@ -20,8 +20,8 @@ import resource
 import socket
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
@@ -91,8 +91,6 @@ SERVER_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
 CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
     {"max_connection_age_ms": 3_000_000, "max_connection_age_grace_ms": 240_000}
 )
-#: The maximum time for which calls may continue on an old connection after the certificate has changed.
-OLD_CHANNEL_GRACE_SECONDS: Final = 3_600.0
 #: gRPC's default deadline of a connection attempt.
 _CONNECT_MS_DEFAULT: Final = 20_000
 #: How long a new channel may stay idle before it is assumed to have lost its connection.
@@ -176,6 +174,11 @@ class _Link:
     rejection: str = ""
     """The reason why the channel was closed during its calls, if the server was revoked."""
 
+    def raise_if_rejected(self) -> None:
+        """Report a call that a revocation has cancelled as a failed call, unless its task was cancelled too."""
+        if self.rejection and not is_cancelling():
+            raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, self.rejection) from None
+
 
 class Channels:
     """A pool with one persistent channel per peer. Use it in a single event loop.
@@ -252,57 +255,49 @@ class Channels:
         Raises:
             grpc.aio.AioRpcError: If the call fails. The status is ``UNAVAILABLE`` if the peer cannot be verified.
             grpc.aio.UsageError: If the pool has been closed.
-        """  # noqa: DOC501 - _make_rpc_error returns an AioRpcError
-        deadline, attempt, failed_pin = time.monotonic() + timeout_seconds, 0, None
-        while True:
-            link = self._find_link(endpoint) or await self._connect(endpoint, deadline, failed_pin)
-            link.active_calls += 1
-            try:
-                result = await operation(link.stub, deadline - time.monotonic())
-            except grpc.aio.AioRpcError as error:
-                is_retried = link.pin is not None and should_retry(error.code(), error.details() or "", attempt)
-                if is_retried or error.code() in forget_on:
-                    self._retire(link)
-                if not is_retried:
-                    raise
-                attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
-            except asyncio.CancelledError:
-                if link.rejection and not is_cancelling():
-                    raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, link.rejection) from None
-                raise
-            else:
-                link.has_connected = True
-                return result
-            finally:
-                link.active_calls -= 1
-                if not link.active_calls and self._links.get(endpoint) is not link:
-                    self._start_closing(link, OLD_CHANNEL_GRACE_SECONDS)
-                self._retire_surplus()
+        """
+        link, result = await self._start(endpoint, operation, timeout_seconds, forget_on)
+        self._release(link)
+        return result
 
-    async def get(self, endpoint: str, timeout_seconds: float = 5.0) -> Any:
-        """Return the channel or stub for one call that starts immediately, such as a stream.
-
-        Prefer :meth:`call`, because this call is not repeated if the peer changes its certificate at that very moment.
-        It raises ``CancelledError`` if the peer is revoked meanwhile.
+    @asynccontextmanager
+    async def stream(
+        self, endpoint: str, operation: Callable[[Any, float], Awaitable[_T]], timeout_seconds: float
+    ) -> AsyncIterator[_T]:
+        """Start a streaming call as :meth:`call` does, and keep its channel open until the ``async with`` block ends.
 
         Args:
             endpoint: The ``host:port`` of the peer.
-            timeout_seconds: The deadline for verifying the peer.
+            operation: A function that starts the call and waits until it has connected or has its first response.
+            timeout_seconds: The deadline for connecting. ``operation`` receives what remains of it.
 
-        Returns:
-            The channel, or its stub if the pool has a stub class.
+        Yields:
+            The result of ``operation``.
 
         Raises:
-            grpc.aio.AioRpcError: If the peer cannot be verified.
+            grpc.aio.AioRpcError: If the call fails, or if the peer cannot be verified or is revoked meanwhile.
             grpc.aio.UsageError: If the pool has been closed.
-        """
-        link = self._find_link(endpoint, must_be_connected=True)
-        return (link or await self._connect(endpoint, time.monotonic() + timeout_seconds, None)).stub
+        """  # noqa: DOC501 - a cancellation is only passed on
+        link, result = await self._start(endpoint, operation, timeout_seconds, ())
+        try:
+            yield result
+        except asyncio.CancelledError:
+            link.raise_if_rejected()
+            raise
+        finally:
+            self._release(link)
 
-    def forget(self, endpoint: str) -> None:
-        """Close the channel to ``endpoint`` once its calls have finished. The next call opens a new one."""
-        if endpoint in self._links:
-            self._retire(self._links[endpoint])
+    def forget(self, endpoint: str, grace_seconds: float | None = None) -> None:
+        """Make the next call to ``endpoint`` open a new channel.
+
+        Args:
+            endpoint: The ``host:port`` of the peer.
+            grace_seconds: The time after which the calls in progress are cancelled. If None, they run to their end.
+        """
+        if (link := self._links.get(endpoint)) is not None:
+            self._retire(link)
+            if grace_seconds is not None:
+                self._start_closing(link, grace_seconds)
 
     async def close(self, grace_seconds: float = 1.0) -> None:
         """Close all channels, giving calls in progress ``grace_seconds`` to finish. This is idempotent."""
@@ -321,15 +316,53 @@ class Channels:
             with suppress(RuntimeError):  # The event loop has been closed.
                 self._loop.call_soon_threadsafe(self._close_revoked_links)
 
+    async def _start(
+        self,
+        endpoint: str,
+        operation: Callable[[Any, float], Awaitable[_T]],
+        timeout_seconds: float,
+        forget_on: Collection[grpc.StatusCode],
+    ) -> tuple[_Link, _T]:
+        """Run ``operation``. Return its result and its link, which the caller must release."""
+        deadline, attempt, failed_pin = time.monotonic() + timeout_seconds, 0, None
+        while True:
+            link = self._find_link(endpoint) or await self._connect(endpoint, deadline, failed_pin)
+            link.active_calls += 1
+            try:
+                result = await operation(link.stub, deadline - time.monotonic())
+            except grpc.aio.AioRpcError as error:
+                is_retried = link.pin is not None and should_retry(error.code(), error.details() or "", attempt)
+                if is_retried or error.code() in forget_on:
+                    self._retire(link)
+                self._release(link)
+                if not is_retried:
+                    raise
+                attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
+            except BaseException:
+                self._release(link)
+                link.raise_if_rejected()
+                raise
+            else:
+                link.has_connected = True
+                return link, result
+
+    def _release(self, link: _Link) -> None:
+        link.active_calls -= 1
+        if not link.active_calls and self._links.get(link.endpoint) is not link:
+            self._start_closing(link)
+        if (surplus_count := len(self._links) - self._channels_max) > 0:
+            for idle_link in [other for other in self._links.values() if not other.active_calls][:surplus_count]:
+                self._retire(idle_link)
+
     def _close_revoked_links(self) -> None:
         for link in self._open_links:
             if self._tls is not None and link.pin is not None and link.pin.is_revoked(self._tls):
                 link.rejection = link.pin.find_rejection(self._tls)
                 remember_rejection(self._tls, link.endpoint)
                 self._retire(link)
-                self._start_closing(link, 0.0)
+                self._start_closing(link)
 
-    def _find_link(self, endpoint: str, *, must_be_connected: bool = False) -> _Link | None:
+    def _find_link(self, endpoint: str) -> _Link | None:
         """Return the link to ``endpoint``, or None if a pre-flight is needed first."""
         if self._is_closed:
             raise grpc.aio.UsageError("the channel pool is closed")
@@ -338,8 +371,7 @@ class Channels:
             return self._open_link(endpoint, None) if self._tls is None else None
         # A plaintext peer that has closed its connection may have restarted with TLS.
         if (self._tls is not None and link.pin is not None) and (
-            not link.pin.is_current(self._tls)
-            or ((must_be_connected or not link.pin.certificates) and _has_lost_connection(link))
+            not link.pin.is_current(self._tls) or (not link.pin.certificates and _has_lost_connection(link))
         ):
             self._retire(link)
             return None
@@ -391,14 +423,9 @@ class Channels:
         if self._links.get(link.endpoint) is link:
             del self._links[link.endpoint]
             if not link.active_calls:
-                self._start_closing(link, OLD_CHANNEL_GRACE_SECONDS)
+                self._start_closing(link)
 
-    def _retire_surplus(self) -> None:
-        if (surplus_count := len(self._links) - self._channels_max) > 0:
-            for link in [link for link in self._links.values() if not link.active_calls][:surplus_count]:
-                self._retire(link)
-
-    def _start_closing(self, link: _Link, grace_seconds: float) -> None:
+    def _start_closing(self, link: _Link, grace_seconds: float | None = None) -> None:
         async def close() -> None:
             await link.channel.close(grace_seconds)
             self._open_links.discard(link)

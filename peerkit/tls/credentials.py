@@ -404,7 +404,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(protocol)
     context.set_alpn_protocols(["h2"])
-    context.check_hostname = False  # The pre-flight checks the host itself, because OpenSSL rejects *.kvstore.
+    context.check_hostname = False  # The pre-flight checks the host itself, because a seed may have several names.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate in ca.crt is trusted without its root.
     try:
         context.load_verify_locations(directory / CA_FILE)

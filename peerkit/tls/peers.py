@@ -1,4 +1,4 @@
-"""Decides whether the certificate at the other end of a connection is acceptable. Clients and servers share the rule."""
+"""Decides, for clients and servers alike, whether the certificate at the other end of a connection is acceptable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ class PeerCertificate:
     identity: Identity | None
     expires_at: float
     """The end of the validity period, in seconds since the epoch."""
-    is_ca: bool
 
 
 def read_peer_certificate(tls: Tls, der: bytes) -> PeerCertificate:
@@ -27,10 +26,9 @@ def read_peer_certificate(tls: Tls, der: bytes) -> PeerCertificate:
 
     identity = tls.identify(der)
     if identity is None:
-        return PeerCertificate(der, None, 0.0, is_ca=False)
+        return PeerCertificate(der, None, 0.0)
     certificate = x509.load_der_x509_certificate(der)
-    is_ca = any(isinstance(item.value, x509.BasicConstraints) and item.value.ca for item in certificate.extensions)
-    return PeerCertificate(der, identity, certificate.not_valid_after_utc.timestamp(), is_ca)
+    return PeerCertificate(der, identity, certificate.not_valid_after_utc.timestamp())
 
 
 def find_rejection(
@@ -45,6 +43,4 @@ def find_rejection(
         return f"the certificate of {identity} has been revoked"
     if time.time() > certificate.expires_at:
         return f"the certificate of {identity} has expired"
-    if certificate.is_ca:  # Callers pin a server's certificate, and would then trust everything that it has issued.
-        return f"the certificate of {identity} is a CA certificate; issue one with CA:FALSE"
     return ""

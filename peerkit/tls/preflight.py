@@ -3,7 +3,7 @@
 grpc-python lets a client check only the server's host name, not its cluster, role or revocation. A caller therefore
 makes a *pre-flight* handshake first, checks the certificate, and then *pins* it: the gRPC channel trusts that
 certificate instead of the CAs. If the server later presents another one, gRPC fails to connect without having sent a
-request, and the caller repeats the pre-flight.
+request, and the caller repeats the pre-flight. A CA certificate has no identity, so it is never pinned.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 import grpc
 
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.tls.credentials import CERTIFICATE_FILE, KEY_FILE, Tls, TlsFiles
-from peerkit.tls.identity import NODE
+from peerkit.tls.identity import NODE, Identity
 from peerkit.tls.peers import PeerCertificate, find_rejection, read_peer_certificate
 
 #: The start of gRPC's error details for a call that was never sent. A failed pre-flight is reported in the same way.
@@ -42,6 +42,7 @@ _NEXT_ADDRESS_SECONDS: Final = 0.25
 _REJECTED_ENDPOINTS_MAX: Final = 4_096
 #: The OpenSSL error reasons that indicate a plaintext peer.
 _PLAINTEXT_REASONS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
+_TRUST_ADVICE: Final = "if the peer rejected our certificate, add our CA to its ca.crt"
 
 logger = get_logger(__name__)
 _log_limiter = LogLimiter()
@@ -53,11 +54,15 @@ class PreflightError(Exception):
     """A server cannot be reached or verified. The message states the cause."""
 
 
-class CertificateRejectedError(PreflightError):
-    """One side of the handshake rejected the certificate of the other."""
+class HandshakeError(PreflightError):
+    """The server accepted the connection, but TLS could not be established."""
 
 
-class PlaintextPeerError(PreflightError):
+class CertificateRejectedError(HandshakeError):
+    """The server's certificate is not acceptable."""
+
+
+class PlaintextPeerError(HandshakeError):
     """The server does not use TLS."""
 
 
@@ -69,6 +74,8 @@ class Pin:
     """The local files that the pre-flight used."""
     address: str
     """The ``host:port`` to connect to. With certificates, the host is the IP address that presented them."""
+    host: str = ""
+    """The host name or IP address for which the certificates are valid. gRPC checks it again."""
     certificates: tuple[PeerCertificate, ...] = ()
     """The verified certificates, newest first. There are none if TLS is optional and the server uses plaintext."""
     attempt: int = 0
@@ -94,11 +101,7 @@ class Pin:
         roots = "".join(ssl.DER_cert_to_PEM_cert(certificate.der) for certificate in self.certificates)
         contents = self.files.contents
         credentials = grpc.ssl_channel_credentials(roots.encode(), contents[KEY_FILE], contents[CERTIFICATE_FILE])
-        # The pre-flight has checked the host. gRPC checks it again, but rejects wildcards such as *.kvstore, so it is
-        # given a name exactly as the certificates spell it.
-        names = [certificate.identity.hosts for certificate in self.certificates if certificate.identity is not None]
-        name = max(names[0], key=lambda name: sum(name in other_names for other_names in names))
-        return credentials, [("grpc.ssl_target_name_override", f"[{name}]" if ":" in name else name)]
+        return credentials, [("grpc.ssl_target_name_override", f"[{self.host}]" if ":" in self.host else self.host)]
 
 
 def should_retry(code: grpc.StatusCode, details: str, attempt: int) -> bool:
@@ -126,7 +129,7 @@ async def verify_server(
 
     Raises:
         PreflightError: If the server cannot be reached in time, or is not acceptable.
-    """
+    """  # noqa: DOC501 - the subclasses of PreflightError
     files, rejected_endpoints = tls.current_files(), _rejected_endpoints.setdefault(tls, {})
     host, _, port_text = endpoint.rpartition(":")
     handshake = _Handshake(tls, files, (host.strip("[]").removesuffix("."), *aliases))
@@ -141,10 +144,10 @@ async def verify_server(
                     certificates.append(await handshake.run(address, port))
     except TimeoutError:
         raise PreflightError(f"the TLS handshake timed out after {timeout_seconds:g} s") from None
-    except (CertificateRejectedError, PlaintextPeerError) as error:
+    except HandshakeError as error:
         if isinstance(error, CertificateRejectedError):
             remember_rejection(tls, endpoint)
-        elif tls.optional and endpoint not in rejected_endpoints:
+        elif isinstance(error, PlaintextPeerError) and tls.optional and endpoint not in rejected_endpoints:
             return Pin(files, endpoint)
         _log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, error)
         raise
@@ -152,7 +155,8 @@ async def verify_server(
     if failed_pin is not None and failed_pin.is_current(tls):
         certificates += failed_pin.certificates
     address = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    return Pin(files, address, tuple(dict.fromkeys(certificates)), attempt)
+    host = next(filter(cast("Identity", certificate.identity).covers_host, handshake.hosts))
+    return Pin(files, address, host, tuple(dict.fromkeys(certificates)), attempt)
 
 
 def remember_rejection(tls: Tls, endpoint: str) -> None:
@@ -217,12 +221,10 @@ class _Handshake:
             try:
                 certificate = self._check(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
                 # In TLS 1.3 the server checks our certificate last. If it accepts it, it sends its HTTP/2 settings.
-                if not await reader.read(1):
-                    raise PreflightError(
-                        "the peer closed the connection, as it does if it rejected our certificate; ca.crt on each "
-                        "side must contain the other side's CA"
-                    )
-                return certificate
+                with suppress(ConnectionResetError):
+                    if await reader.read(1):
+                        return certificate
+                raise HandshakeError(f"the peer closed the connection; {_TRUST_ADVICE}")
             finally:
                 writer.transport.abort()
         except ssl.SSLCertVerificationError as error:
@@ -232,7 +234,7 @@ class _Handshake:
                 raise PlaintextPeerError(
                     "the peer uses plaintext, not TLS; set the tls option on that node too"
                 ) from None
-            raise PreflightError(f"the TLS handshake failed: {error.reason}") from None
+            raise HandshakeError(f"the TLS handshake failed ({error.reason}); {_TRUST_ADVICE}") from None
         except OSError as error:
             raise PreflightError(os.strerror(error.errno) if error.errno else "the connection was reset") from None
 

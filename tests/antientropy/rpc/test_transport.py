@@ -27,7 +27,7 @@ from antientropy.rpc.transport import (
 )
 from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import new_server
+from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
 
 LOCAL, REMOTE = "127.0.0.1:1", "127.0.0.1:2"
@@ -113,9 +113,8 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     try:
         connection = grpc_transport.connect(endpoint)
         assert connection.endpoint == endpoint
-        yield Harness(
-            echo, connection, grpc_transport, None, malformed_reports, await grpc_transport._channels.get(endpoint)
-        )
+        async with open_channel(endpoint) as channel:
+            yield Harness(echo, connection, grpc_transport, None, malformed_reports, channel)
     finally:
         await grpc_transport.close()
         await server.stop(0)
@@ -296,7 +295,7 @@ async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: 
         options.update(kwargs["options"])
 
     monkeypatch.setattr("grpc.aio.insecure_channel", fake_channel)
-    await GrpcTransport()._channels.get("127.0.0.1:7000")
+    await GrpcTransport()._channels.call("127.0.0.1:7000", lambda _channel, _seconds: asyncio.sleep(0), 1)
     assert options["grpc.max_reconnect_backoff_ms"] <= 2_000
     assert options["grpc.enable_http_proxy"] == 0
 

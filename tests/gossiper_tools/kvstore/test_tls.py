@@ -63,7 +63,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
         for name, status in ("alice", 0), ("web", 1):
             result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
             assert result.status == status, result
-            assert ("denied for spiffe://test/client/web" in result.err) == bool(status)
+            assert ("is for spiffe://test/client/web" in result.err) == bool(status)
 
 
 def test_commands_in_the_security_guide_create_the_documented_certificates(
@@ -151,10 +151,12 @@ def test_members_cannot_forge_state_and_only_operators_can_remove_nodes(
 
     c.kill()
     eventually(lambda: a.alive_count() == b.alive_count() == 2)
-    remove_command = ["-p", a.admin, "removenode", attacker.identity.name]
+    remove_command = ["-p", a.admin, "removenode", get_gossip_state(a, c)["HOST_ID"][:8]]
     assert nodetool(remove_command) == 1
     assert "signed by an operator" in capfd.readouterr().err
     monkeypatch.setenv("KVSTORE_TLS", str(tmp_path / "tls" / "operator"))
     assert nodetool(remove_command) == 0
-    assert capfd.readouterr().out.startswith("Removed ")
+    output = capfd.readouterr()
+    assert output.out.startswith("Removed ")
+    assert f"remove {get_gossip_state(a, c)['HOST_ID']} at {c.peers} in generation {generation}," in output.err
     eventually(lambda: get_gossip_state(b, c)["STATUS"].startswith("removed,"))
