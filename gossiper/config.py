@@ -17,7 +17,9 @@ from gossiper.errors import ConfigError, ConfigTypeError, PublishError
 from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
 from gossiper.version import __version__
+from peerkit.host_names import check_host_patterns
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
+from peerkit.tls.identity import find_role_errors
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -120,7 +122,14 @@ class GossipConfig:
         tls: The directory with this node's ca.crt, tls.crt and tls.key, as created by ``gossiper tls``. Renewed files
             are loaded without a restart. Without TLS, traffic is unencrypted and anyone who can reach ``listen`` can
             forge messages. Default: none.
-        tls_optional: Also allow plaintext connections, while a running cluster migrates to TLS. Default: False.
+        tls_optional: Also allow plaintext connections, while a running cluster migrates to TLS. Administration
+            over TCP still requires an operator's certificate. Default: False.
+        web_hosts: The host names under which the status page and the metrics may be requested, such as the name of a
+            reverse proxy. ``*.example.com`` covers a domain. Other names are rejected to prevent DNS rebinding, except
+            for IP addresses, ``localhost`` and the hosts that the node listens on and advertises. Default: none.
+        tls_roles: The roles of certificates whose URIs another tool chose, as entries such as
+            ``spiffe://cluster.local/ns/shop/sa/web=shop/node``. If it is set, a URI that is not listed has no role.
+            Default: the URIs have the form ``spiffe://CLUSTER/ROLE/NAME``.
         random_seed: A seed that makes peer selection reproducible in tests. Default: none.
 
     Raises:
@@ -186,6 +195,8 @@ class GossipConfig:
     allowed_networks: tuple[str, ...] = ()
     tls: Path | None = None
     tls_optional: bool = False
+    tls_roles: tuple[str, ...] = ()
+    web_hosts: tuple[str, ...] = ()
 
     # Testing
     random_seed: int | None = None
@@ -200,7 +211,7 @@ class GossipConfig:
             raise ConfigTypeError(errors)
         # Copy the collections, so that the caller cannot change them after they have been validated.
         object.__setattr__(self, "metadata", States(dict(self.metadata)))
-        for key in ("seeds", "quiet_keys", "allowed_networks"):
+        for key in ("seeds", "quiet_keys", "allowed_networks", "tls_roles", "web_hosts"):
             object.__setattr__(self, key, tuple(getattr(self, key)))
         if errors := [*self._validate_addresses(), *self._validate_values(), *self._validate_metadata()]:
             raise ConfigError(errors)
@@ -226,6 +237,10 @@ class GossipConfig:
             parse_entries(self.seeds)
         except ConfigError as error:
             errors += error.problems
+        try:
+            check_host_patterns(self.web_hosts)
+        except ValueError as error:
+            errors.append(f"web_hosts: {error}")
         return errors
 
     def _validate_values(self) -> list[str]:
@@ -249,6 +264,7 @@ class GossipConfig:
             Networks(self.allowed_networks)
         except ValueError as error:
             errors.append(f"allowed_networks: {error}")
+        errors += find_role_errors(self.tls_roles, has_tls=self.tls is not None, cluster=self.cluster_name)
         invalid_keys = [name for name in self.quiet_keys if not is_valid_key(name)]
         if invalid_keys:
             errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
@@ -283,9 +299,14 @@ class GossipConfig:
         from peerkit.tls.credentials import TlsError, get_shared_tls  # noqa: PLC0415 - in-memory users need no gRPC
 
         try:
-            return get_shared_tls(self.tls, self.tls_optional)
+            return get_shared_tls(self.tls, self.tls_optional, self.tls_roles)
         except TlsError as error:
             raise ConfigError([f"tls: {error}"]) from None
+
+    @property
+    def is_tls_optional(self) -> bool:
+        """Whether the node has a certificate, but also accepts plaintext connections."""
+        return self.tls is not None and self.tls_optional
 
     @property
     def interval_ms(self) -> int:

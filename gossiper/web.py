@@ -6,12 +6,13 @@ Mount it in your web framework, or serve it with ``peerkit.http.WebListener``::
     listener = WebListener(page, "127.0.0.1:7300")
 
 The application is read-only, but it exposes everything that members publish. Keep it on loopback or behind your own
-authentication.
+authentication, even if the member uses TLS. Wherever it is mounted, it rejects host names other than the member's own
+and those in the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
 ``/``          the live status page
 ``/live``      the page's data as server-sent events; each open connection occupies one thread
-``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``
+``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``, which must be in the member's cluster view
 ``/metrics``   Prometheus metrics
 ``/healthz``   200 normally; 503 if the member has stopped by itself and the process should be restarted
 ``/readyz``    200 while the member is gossiping and its application is serving; otherwise 503 with the reason
@@ -23,21 +24,24 @@ from __future__ import annotations
 import json
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import cached_property
 from importlib import resources
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
-from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.events import EndpointView
+from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL
+from gossiper.core.events import EndpointView, Event
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.reports import event_to_dict
-from peerkit.http import SECURITY_HEADERS, respond
+from peerkit.http import SECURITY_HEADERS, RequestGuard, respond, serve_metrics
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 #: How long to wait for further events after a change, because events tend to arrive in bursts.
 _BATCH_DELAY_SECONDS: Final = 0.2
@@ -58,7 +62,7 @@ _RING_REFRESH_SECONDS: Final = 0.5
 _EXPLANATION_WIDTH: Final = 76
 
 
-class WebPage:
+class WebPage(RequestGuard):
     """A WSGI application that serves a member's status page, metrics and health checks.
 
     It can be created before the member has started.
@@ -77,6 +81,9 @@ class WebPage:
         repairs: Callable[[], object] = lambda: None,
         ring: Callable[[], object] = lambda: None,
     ) -> None:
+        config = member.config
+        own_hosts = [address.rpartition(":")[0] for address in (config.listen, config.advertise) if address]
+        super().__init__(self._route, (*own_hosts, *config.web_hosts), "the setting web_hosts")
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
         self._views_cache = _BackgroundCache(self._query_views)
@@ -91,8 +98,7 @@ class WebPage:
             "/readyz": self._serve_readyz,
         }
 
-    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """Handle a WSGI request."""
+    def _route(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         handler = self._routes.get(environ.get("PATH_INFO") or "/")
         if handler is None:
             return respond(
@@ -110,16 +116,16 @@ class WebPage:
     # -- monitoring endpoints ----------------------------------------------------------------------------------------
 
     def _serve_metrics(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        return self._metrics_app(environ, start_response)
+        return serve_metrics(self._registry, environ, start_response)
 
     @cached_property
-    def _metrics_app(self) -> WSGIApplication:
-        from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app  # noqa: PLC0415 - 2 MB
+    def _registry(self) -> CollectorRegistry:
+        from prometheus_client import CollectorRegistry, ProcessCollector  # noqa: PLC0415 - 2 MB
 
         registry = CollectorRegistry()
         registry.register(self._node.metrics)
         ProcessCollector(registry=registry)
-        return make_wsgi_app(registry)
+        return registry
 
     def _serve_healthz(self, _: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         return _send_health_response(start_response, self._node.failure or "")
@@ -135,6 +141,10 @@ class WebPage:
     def _serve_explanation(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         endpoint = parse_qs(environ.get("QUERY_STRING", "")).get("endpoint", [""])[0]
         try:
+            # An explanation probes the endpoint, so a visitor could otherwise scan the network through this node.
+            if all(view.endpoint != endpoint for view in self._node.members()):
+                message = "endpoint must be the host:port of a member; use nodetool why for other endpoints\n"
+                return respond(start_response, "400 Bad Request", "text/plain", message)
             explanation = self._run_blocking(self._member.explain(endpoint))
         except (GossipError, ValueError) as error:
             return respond(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
@@ -168,7 +178,7 @@ class WebPage:
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts
             now = time.time()
-            lines = [json.dumps({"time": now, **event_to_dict(event)}) for event in events]
+            lines = [json.dumps({"time": now, **_describe_event(event)}) for event in events]
             messages = [*changed_parts.items(), *(("event", line) for line in lines)]
             yield "".join(f"event: {name}\ndata: {text}\n\n" for name, text in messages).encode() or b":\n\n"
             events = next_batch(_KEEPALIVE_SECONDS)
@@ -177,11 +187,14 @@ class WebPage:
                 events += next_batch(0) or []
         yield b"event: stopped\ndata: null\n\n"
 
-    def _describe_members(self, members: Iterable[EndpointView]) -> dict[str, object]:
+    def _describe_members(self, members: Sequence[EndpointView]) -> dict[str, object]:
         node = self._node
         return {
             "cluster": node.cluster_name,
             "observer": node.endpoint,
+            "tls_optional": [
+                view.endpoint for view in members if TLS_OPTIONAL in (view.get("CAPABILITIES") or "").split(",")
+            ],
             "members": [
                 {
                     "endpoint": view.endpoint,
@@ -242,6 +255,11 @@ class _BackgroundCache:
         finally:
             self._refreshed_at = time.monotonic()
             self._is_refreshing = False
+
+
+def _describe_event(event: Event) -> dict[str, object]:
+    """Return the fields of an event, without the payload of a user event or query, which is application data."""
+    return {key: value for key, value in event_to_dict(event).items() if key != "payload"}
 
 
 def page(control: object = None) -> str:

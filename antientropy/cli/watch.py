@@ -10,22 +10,28 @@ import time
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from antientropy.cli.options import parse_name, selection_options, throttle_option
 from antientropy.cli.output import EXIT_DIFFERENT, EXIT_PARTIAL, format_summary, summarize_as_dict
-from antientropy.cli.process import get_termination_signals
+from antientropy.cli.process import get_termination_signals, redact_arguments
 from antientropy.cli.webhook import Webhook
 from antientropy.tables.api import Comparison, compare_table
 from antientropy.tables.catalog import NameSpec, create_column_options, plan_tables
 from antientropy.tables.connections import make_async, open_databases
 from antientropy.tables.errors import TablesError
 from antientropy.tables.urls import validate_url
+from antientropy.tables.values import escape_controls
 from peerkit.cli import EXIT_FAILURE, output_option, print_result
+from peerkit.host_names import check_host_patterns
 from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
+
+if TYPE_CHECKING:
+    from peerkit.http import WebListener
 
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _TIMESTAMP_METRIC: Final = "antientropy_table_compared_timestamp_seconds"
@@ -71,6 +77,12 @@ def parse_period(text: str) -> float:
     return float(int(number) * _SECONDS_PER_UNIT[unit])
 
 
+def parse_host_pattern(text: str) -> str:
+    """Return ``text`` if it is a host name, or ``*.`` followed by a domain. Raise ValueError otherwise."""
+    check_host_patterns([text])
+    return text
+
+
 def parse_address(text: str) -> tuple[str, int]:
     """Return the host and port of a ``HOST:PORT`` string. The host defaults to 127.0.0.1.
 
@@ -106,6 +118,14 @@ def parse_address(text: str) -> tuple[str, int]:
 @throttle_option
 @click.option("--webhook", type=Webhook, metavar="URL", help="Notify this URL when rows differ, and keep running.")
 @click.option("--metrics", type=parse_address, metavar="HOST:PORT", help="Serve Prometheus metrics, and keep running.")
+@click.option(
+    "--metrics-host",
+    "metrics_hosts",
+    type=parse_host_pattern,
+    multiple=True,
+    metavar="NAME",
+    help="Also serve the metrics under this name.",
+)
 @output_option
 def watch_tables(
     url_a: str,
@@ -115,6 +135,7 @@ def watch_tables(
     period_seconds: float,
     webhook: Webhook | None,
     metrics: tuple[str, int] | None,
+    metrics_hosts: Sequence[str],
     output: str,
     **options: Any,
 ) -> int:
@@ -125,16 +146,16 @@ def watch_tables(
     keeps_running = webhook is not None or metrics is not None
     samples: dict[str, Sequence[Sample]] = {}
     if metrics is not None:
-        _serve_metrics(*metrics, samples)
+        _serve_metrics(*metrics, metrics_hosts, samples)
 
     async def check_table(index: int) -> int:
         spec = tables[index]
-        table = spec if isinstance(spec, str) else spec[0]
+        table = redact_arguments(spec if isinstance(spec, str) else spec[0])  # It may be a misplaced URL.
         try:
             result = await make_async(_compare_one_table)((url_a, url_b), tables, index, **options)
         except TablesError as error:
-            status, line = EXIT_FAILURE, f"{table}: {error}"
-            content = {"table": table, "error": str(error)}
+            reason = redact_arguments(str(error))
+            status, line, content = EXIT_FAILURE, f"{table}: {reason}", {"table": table, "error": reason}
             samples[table] = _build_failure_samples(table, samples.get(table, ()))
         else:
             status, line, content = (
@@ -209,7 +230,7 @@ def _print_report(output: str, content: dict[str, Any], line: str, *, keeps_runn
         print_result(
             output,
             {"time": format_rfc3339(time.time()), **content},
-            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {line}",
+            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {escape_controls(line)}",
         )
     except OSError as error:
         message = f"cannot write the output: {error.strerror or error}"
@@ -242,21 +263,30 @@ def _build_failure_samples(table: str, previous: Sequence[Sample]) -> list[Sampl
     return [failed, *(sample for sample in previous if sample.name == _TIMESTAMP_METRIC)]
 
 
-def _serve_metrics(host: str, port: int, samples: dict[str, Sequence[Sample]]) -> None:
-    """Start a background thread that serves ``samples`` as Prometheus metrics.
+def _serve_metrics(
+    host: str, port: int, allowed_hosts: Sequence[str], samples: dict[str, Sequence[Sample]]
+) -> WebListener:
+    """Start serving ``samples`` as Prometheus metrics in a background thread.
+
+    Returns:
+        The listener.
 
     Raises:
         click.ClickException: prometheus-client is not installed, or the address cannot be bound.
     """
     try:
-        from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - Optional dependency.
+        from prometheus_client import CollectorRegistry  # noqa: PLC0415 - Optional dependency.
     except ImportError:
         raise click.ClickException("--metrics requires prometheus-client: pip install prometheus-client") from None
+    from peerkit.http import RequestGuard, WebListener, serve_metrics  # noqa: PLC0415 - Imports gRPC, which is slow.
+    from peerkit.rpc.channels import ListenError  # noqa: PLC0415
+
     metrics = Metrics()
     metrics.add_source(lambda: [sample for table_samples in list(samples.values()) for sample in table_samples])
     registry = CollectorRegistry()
     registry.register(metrics)
     try:
-        start_http_server(port, host, registry)
-    except OSError as error:
-        raise click.ClickException(f"cannot serve metrics on {host}:{port}: {error.strerror or error}") from error
+        guard = RequestGuard(partial(serve_metrics, registry), allowed_hosts, "--metrics-host")
+        return WebListener(guard, f"{host}:{port}")
+    except ListenError as error:
+        raise click.ClickException(f"cannot serve metrics: {error}") from error

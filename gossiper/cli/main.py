@@ -130,10 +130,22 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     help="Certificate directory created by `gossiper tls node`. Without it, traffic is unencrypted.",
 )
 @click.option(
+    "--tls-roles",
+    multiple=True,
+    metavar="URI=CLUSTER/ROLE,...",
+    help="Roles of SPIFFE ids that another tool chose. Ids that are not listed get no role.",
+)
+@click.option(
     "--web",
     metavar="[HOST:]PORT",
     callback=_parse_endpoint_option,
     help="Serve the status page and /metrics at http://127.0.0.1:PORT/.",
+)
+@click.option(
+    "--web-hosts",
+    multiple=True,
+    metavar="NAME",
+    help="Also serve the page under this host name. May be repeated.",
 )
 @click.option(
     "--admin",

@@ -56,6 +56,7 @@ class ApplicationState(StrEnum):
     HEALTH = "HEALTH"
     LEADERSHIP = "LEADERSHIP"
     JOB_RUNS = "JOB_RUNS"
+    REVOCATIONS = "REVOCATIONS"
     CERTIFICATE = "CERTIFICATE"
     SIGNATURE = "SIGNATURE"
     ORDER = "ORDER"
@@ -65,6 +66,8 @@ class ApplicationState(StrEnum):
 COMPACT: Final = "compact"
 #: The token in CAPABILITIES of a member that detects failures from gossiped heartbeats, and is nobody's monitor.
 HEARTBEATS: Final = "heartbeats"
+#: The token in CAPABILITIES of a member that has a certificate, but still accepts plaintext connections.
+TLS_OPTIONAL: Final = "tls_optional"
 
 #: The keys that authenticate the other values (see ``messages.Signatures``). They are hidden from applications.
 PROOF_KEYS: Final = frozenset({ApplicationState.CERTIFICATE, ApplicationState.SIGNATURE, ApplicationState.ORDER})
@@ -81,6 +84,7 @@ MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
         ApplicationState.HEALTH,
         ApplicationState.LEADERSHIP,
         ApplicationState.JOB_RUNS,
+        ApplicationState.REVOCATIONS,
     }
 )
 

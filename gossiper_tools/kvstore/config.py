@@ -70,6 +70,7 @@ class KvStoreConfig:
         listen_admin: The ``host:port`` to listen on for nodetool. A port without a host selects a Unix socket that
             only the same user can access.
         listen_web: The ``[host:]port`` on which to serve the status page and ``/metrics``, or None to disable both.
+        web_hosts: Further host names under which ``listen_web`` may be requested, such as that of a reverse proxy.
         advertise: The address at which other nodes reach this one, if it differs from ``listen_peers``.
         advertise_clients: The address at which clients reach this node, if it differs from ``listen_clients``.
         seeds: The peers to contact at startup, each as ``host:port``, ``file:PATH``, ``dns:NAME:PORT`` or
@@ -90,6 +91,7 @@ class KvStoreConfig:
         tls: The directory that holds the node certificate, as created by ``gossiper tls node``. If None, traffic is
             not encrypted.
         tls_optional: Whether to allow plaintext connections too, while a running cluster migrates to TLS.
+        tls_roles: The roles of certificates whose URIs another tool chose, as ``URI=CLUSTER/ROLE`` entries.
         repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
         repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
         repair_bytes_per_second: The maximum rate at which repairs stream data, or 0 for no limit.
@@ -124,6 +126,9 @@ class KvStoreConfig:
     listen_web: str | None = _setting(
         None, "[HOST:]PORT", "Serve a status page and /metrics at http://127.0.0.1:PORT/."
     )
+    web_hosts: tuple[str, ...] = _setting(
+        (), "NAME,...", "Also serve the page under these host names. *.example.com covers a domain."
+    )
     advertise: str | None = _setting(None, "HOST:PORT", "Address that other nodes connect to, if not --listen-peers.")
     advertise_clients: str | None = _setting(
         None, "HOST:PORT", "Address that clients connect to, if not --listen-clients."
@@ -155,6 +160,9 @@ class KvStoreConfig:
         None, "DIR", "Node certificate directory, created by `gossiper tls node`. Without it, traffic is not encrypted."
     )
     tls_optional: bool = _setting(False, "", "Also allow plaintext, while a running cluster migrates to TLS.")
+    tls_roles: tuple[str, ...] = _setting(
+        (), "URI=CLUSTER/ROLE,...", "Roles of SPIFFE ids that another tool chose. Ids that are not listed get no role."
+    )
     repair_period_seconds: float = _setting(
         REPAIR_PERIOD_SECONDS, "SECONDS", "Time between scheduled repairs of each range. 0 disables scheduled repairs."
     )
@@ -256,8 +264,8 @@ class KvStoreConfig:
         values: dict[str, object] = {
             name: getattr(self, name)
             for name in (
-                *("cluster_name", "advertise", "seeds", "datacenter", "rack", "replace", "rejoin"),
-                *("interval_seconds", "phi_threshold", "shutdown_grace_seconds", "tls", "tls_optional"),
+                *("cluster_name", "advertise", "seeds", "datacenter", "rack", "replace", "rejoin", "web_hosts"),
+                *("interval_seconds", "phi_threshold", "shutdown_grace_seconds", "tls", "tls_optional", "tls_roles"),
             )
         }
         origins = {**{name: name for name in values}, "listen": "listen_peers"}
@@ -285,6 +293,7 @@ class KvStoreConfig:
             data_dir=self.data_dir / "repair",
             tls=self.tls,
             tls_optional=self.tls_optional,
+            tls_roles=self.tls_roles,
             version_at=version_at,
             version_time=version_to_seconds,
             scrub_period_seconds=self.scrub_period_seconds,
