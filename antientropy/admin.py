@@ -30,6 +30,7 @@ from antientropy.scheduler import RepairScheduler
 from antientropy.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
+from peerkit.rpc.admission import require_operator
 from peerkit.rpc.channels import fill_message
 
 MessageT = TypeVar("MessageT", bound=Message)
@@ -74,7 +75,8 @@ def _raise_unreachable() -> NoReturn:
 class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """The gRPC service through which ``nodetool`` controls a :class:`RepairService`.
 
-    Register it on a server that only operators can reach, and not on the server that peers use.
+    If the service has ``tls``, every call over the network needs an operator's certificate, even while TLS is optional.
+    Otherwise, register it on a server that only operators can reach, and not on the server that peers use.
 
     Args:
         service: The repair service to administer.
@@ -114,7 +116,9 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Args:
             server: A server that has not been started yet.
         """
-        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(self, server)
+        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(
+            self, require_operator(server, self._service.config.credentials())
+        )
 
     async def DescribeReplica(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.DescribeReplicaRequest, context: Context

@@ -31,6 +31,8 @@ TEXTS: Final = MappingProxyType(
         "antientropy_scrub_drifts_total{keyspace}": "Times the scrub found that the index did not match the rows. "
         "Should stay at 0.",
         "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub could not read. Should stay at 0.",
+        "antientropy_tls_optional": "1 while tls_optional lets callers without a certificate read and write rows, "
+        "otherwise 0.",
         "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",
         "antientropy_ranges{keyspace}": "Ranges that this node repairs on a schedule.",
         "antientropy_ranges_stalled{keyspace}": "Scheduled ranges that have gone unrepaired for longer than the repair "

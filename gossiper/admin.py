@@ -1,6 +1,7 @@
 """The gRPC admin service, on its own listener, that ``nodetool`` uses to inspect and operate a running node.
 
-Anyone who can reach that listener can remove nodes from the cluster, so keep it on loopback.
+With ``tls``, every call over the network needs an operator's certificate, even while TLS is optional. Without it,
+anyone who can reach that listener can remove nodes from the cluster, so keep it on a Unix socket or on loopback.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from google.protobuf.message import Message
 from gossiper.core.application_states import Status, can_transition
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
+from gossiper.core.identity.removal import RemovalTarget
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
+from peerkit.rpc.admission import require_operator
 from peerkit.rpc.channels import fill_message
 
 logger = get_logger(__name__)
@@ -117,7 +120,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
-        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, server)
+        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(
+            self, require_operator(server, self._node.config.credentials())
+        )
 
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
         """Await ``work`` and return its result. Abort the RPC with the matching status code on an expected error."""
@@ -183,13 +188,14 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Return this node's identity, settings and counters."""
         info = self._node.info()
         local_view = self._get_local_view()
+        certificate_error = self._node.certificate_error
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
             memory_resident_bytes=get_resident_memory_bytes(),
             status=local_view.status,
             # If gossip was already disabled when the node was drained, the health change was never published.
-            serving=local_view.serving and not self._is_drained,
-            health_reason=local_view.health_reason or ("draining" if self._is_drained else ""),
+            serving=local_view.serving and not self._is_drained and not certificate_error,
+            health_reason=certificate_error or local_view.health_reason or ("draining" if self._is_drained else ""),
             failure=self._node.failure or "",
         )
         return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS_TO_PROTO)
@@ -205,6 +211,27 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         explanation = await self._node.explain(request.endpoint)
         response = admin_pb2.ExplainResponse(text=format_explanation(explanation, request.columns_max or WIDTH_MAX))
         fill_message(response.explanation, explanation, _LIVENESS_TO_PROTO)
+        return response
+
+    @_rpc
+    async def GetRevocations(self, _: admin_pb2.GetRevocationsRequest) -> admin_pb2.GetRevocationsResponse:  # noqa: N802
+        """Return the revocation lists, and the certificate and the revocation state of every member."""
+        response = admin_pb2.GetRevocationsResponse(local_endpoint=self._node.endpoint)
+        revocations = self._node._runner.revocations  # noqa: SLF001 - internal to the library
+        if revocations is None:
+            return response
+        from gossiper.member.revocations import list_member_certificates  # noqa: PLC0415 - requires TLS
+
+        signed_lists, state, members = self._node._read(  # noqa: SLF001 - as above
+            lambda engine: (revocations.get_texts(), revocations.format_state(), list_member_certificates(engine.state))
+        )
+        response.tls_enabled, response.digest = True, state.partition(",")[0]
+        response.signed_lists.extend(signed_lists)
+        for member in members:
+            fill_message(response.members.add(), member, {})
+        self._add_application_members(response)
+        for entry in response.members:
+            entry.uri, entry.key_id = revocations.identify(entry.certificate)
         return response
 
     # -- operations --------------------------------------------------------------------------------------------------
@@ -266,6 +293,16 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         info = self._node.info()
         return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not is_active, generation=info.generation)
 
+    @_rpc
+    async def FindRemovalTarget(  # noqa: N802
+        self, request: admin_pb2.FindRemovalTargetRequest
+    ) -> admin_pb2.FindRemovalTargetResponse:
+        """Return what an operator's order to remove a member must name."""
+        return admin_pb2.FindRemovalTargetResponse(**self._find_removal_target(request.name)._asdict())
+
+    def _find_removal_target(self, name: str) -> RemovalTarget:
+        return self._node.find_removal_target(name)
+
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
         """Permanently remove a dead node from the cluster."""
@@ -287,6 +324,17 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             self._application.check_remove()
         self._node.assassinate(endpoint, force=request.force, order=request.order)
         return admin_pb2.AssassinateResponse(endpoint=endpoint)
+
+    @_rpc
+    async def Revoke(self, request: admin_pb2.RevokeRequest) -> admin_pb2.RevokeResponse:  # noqa: N802
+        """Apply a signed revocation list, which then spreads to all members."""
+        self._require_gossip()
+        revocations = self._node._runner.revocations  # noqa: SLF001 - internal to the library
+        if revocations is None:
+            raise LifecycleError("this node runs without TLS, so it has no certificates to revoke")
+        # The list may revoke the caller, whose call is then cancelled.
+        await asyncio.shield(self._node._loop.run(revocations.submit, request.signed_list))  # noqa: SLF001 - as above
+        return admin_pb2.RevokeResponse()
 
     @_rpc
     async def ReloadSeeds(self, _: admin_pb2.ReloadSeedsRequest) -> admin_pb2.ReloadSeedsResponse:  # noqa: N802
@@ -330,13 +378,16 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             unresponsive_peers=answers.unresponsive_peers,
         )
 
-    # -- checks that a subclass can add, and that cannot be forced ---------------------------------------------------
+    # -- hooks for a subclass, whose checks cannot be forced ---------------------------------------------------------
 
     def _check_can_leave(self) -> None:
         """Raise LifecycleError if this node must not leave through gossip alone."""
 
     def _check_can_assassinate(self, endpoint: str) -> None:
         """Raise LifecycleError if ``endpoint`` must not be removed through gossip alone."""
+
+    def _add_application_members(self, response: admin_pb2.GetRevocationsResponse) -> None:
+        """Add the members and the certificates that the application remembers for longer than gossip does."""
 
     # -- node state --------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import ClassVar, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 import grpc.aio
 
@@ -196,7 +196,8 @@ class ReplicaNode:
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
 
         Args:
-            server: A server that has not been started yet, and that only operators can reach.
+            server: A server that has not been started yet. With ``tls``, the services require an operator's
+                certificate. Without it, make sure that only operators can reach the server.
         """
         GossipAdmin(self.gossiper, self._application).register(server)
         RepairAdmin(self.repair_service, self.scheduler, clock=self._clock).register(server)
@@ -233,7 +234,7 @@ class ReplicaNode:
         server = new_server(calls_max=_ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,), on_malformed=self._on_malformed)
         self.register_admin(server)
         add_health_and_reflection(server, self.gossiper.not_ready_reason, *self._ADMIN_SERVICE_NAMES)
-        bound_address = await listen(server, address, tls)
+        bound_address = await listen(server, address, tls, tls_only=True)
         await server.start()
         self._exit_stack.push_async_callback(stop_server, server, config.shutdown_grace_seconds)
         return bound_address
@@ -259,8 +260,7 @@ class ReplicaNode:
 def _inherit_settings(config: RepairConfig | None, gossiper: AsyncGossiper) -> RepairConfig:
     """Return ``config`` with the gossiper's TLS settings, and with its data directory unless ``config`` has one."""
     config, gossip = RepairConfig() if config is None else config, gossiper.config
-    if config.tls is not None and (config.tls, config.tls_optional) != (gossip.tls, gossip.tls_optional):
+    tls_settings: dict[str, Any] = {name: getattr(gossip, name) for name in ("tls", "tls_optional", "tls_roles")}
+    if config.tls is not None and any(getattr(config, name) != value for name, value in tls_settings.items()):
         raise ConfigError(["tls must be set on the gossiper, because repair shares its port"])
-    return replace(
-        config, tls=gossip.tls, tls_optional=gossip.tls_optional, data_dir=config.data_dir or gossip.data_dir
-    )
+    return replace(config, **tls_settings, data_dir=config.data_dir or gossip.data_dir)

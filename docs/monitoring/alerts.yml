@@ -40,6 +40,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} met a defect in gossiper"
           description: "It goes on. Please report the traceback in its log."
+      - alert: TlsIsOptional
+        expr: gossiper_tls_optional > 0 or antientropy_tls_optional > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} accepts peers and clients without a certificate"
+          description: "Finish the migration to TLS: remove tls_optional and restart. nodetool status lists the nodes."
   - name: sharding
     rules:
       - alert: HandoffIsBlocked

@@ -98,7 +98,7 @@ async def _serve_admin(member: AsyncGossiper, endpoint: str | None) -> AsyncIter
     GossipAdmin(member).register(server)
     add_health_and_reflection(server, member.not_ready_reason, "gossiper.v1.GossipAdminService")
     try:
-        bound_endpoint = await listen(server, endpoint, tls)
+        bound_endpoint = await listen(server, endpoint, tls, tls_only=True)
     except ListenError as error:
         raise LocalStateError(str(error)) from None
     await server.start()

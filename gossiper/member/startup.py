@@ -18,7 +18,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import HEARTBEATS, ApplicationState, Status, parse_replaces
+from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, ApplicationState, Status, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.failure_detector import NormalModel
@@ -36,6 +36,7 @@ from gossiper.transport.base import Handler, Transport
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:
+    from gossiper.member.revocations import Revocations
     from peerkit.tls.credentials import Tls
 
 logger = get_logger(__name__)
@@ -72,6 +73,7 @@ class Startup:
         seeds: Seeds,
         clock: Callable[[], Now],
         rng: Random,
+        revocations: Revocations | None,
     ) -> None:
         self._config = config
         self._files = files
@@ -79,6 +81,9 @@ class Startup:
         self._seeds = seeds
         self._clock = clock
         self._rng = rng
+        self._revocations = revocations
+        self._responsive_peers: dict[str, bool] = {}
+        """Whether each peer that has responded in the shadow round rejected the request."""
         self.contacted_peers: dict[str, None] = {}
         """The endpoints that the shadow round has called, and to which connections may be open."""
         self._shadow: ShadowRound | None = None
@@ -98,10 +103,12 @@ class Startup:
             JoinError: The cluster rejected this node, or no member replied in time.
         """
         identity = await asyncio.to_thread(self._files.load)
+        if self._revocations is not None:
+            await self._revocations.load()
         if self._config.host_id is not None:
             identity = replace(identity, host_id=str(uuid.UUID(self._config.host_id)))
         tls = self._config.credentials()
-        signatures = None if tls is None else _load_signatures(tls)
+        signatures = None if tls is None else _load_signatures(tls, self._clock)
         if tls is not None:
             identity = _apply_certificate(identity, tls, self._config)
         saved_states = await asyncio.to_thread(self._files.load_peers)
@@ -115,7 +122,12 @@ class Startup:
         known_peers = {peer.endpoint: peer.host_id for peer in saved_peers}
         shadow = self._create_shadow_round(identity, endpoint, known_peers, signatures)
         self._shadow = shadow
-        verdict = await self._run_shadow_round(shadow)
+        try:
+            verdict = await self._run_shadow_round(shadow)
+        except JoinError:
+            await self._fetch_revocations()  # This reports the cause if the node's certificate has been revoked.
+            raise
+        await self._fetch_revocations()
         now = self._clock()
         generation = _choose_generation(identity, verdict, now, self._files)
         await asyncio.to_thread(self._files.store_generation, generation, identity.host_id)
@@ -157,6 +169,11 @@ class Startup:
         if reply is None:
             raise PeerProtocolError("not_running", "this node is starting")
         return reply
+
+    async def _fetch_revocations(self) -> None:
+        if self._revocations is not None:
+            peers = self._responsive_peers
+            await self._revocations.fetch_at_startup(sorted(peers, key=peers.__getitem__))
 
     def _get_advertised_endpoint(self, bound_endpoint: str) -> str:
         if self._config.advertise is None:
@@ -256,6 +273,8 @@ class Startup:
         except TransportError as error:
             if error.reason == "deadline":
                 shadow.transfers.record_timeout(peer, self._clock().monotonic)
+            if not error.retriable:
+                self._responsive_peers[peer] = True
             shadow.handle_failure(peer, error)
             if error.reason == "deadline" and not shadow.has_reply:
                 await self._transport.disconnect(peer)  # a host name may resolve to another address by now
@@ -266,6 +285,7 @@ class Startup:
         else:
             if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
                 fraction = (self._clock().monotonic - sent_at) / timeout_seconds
+                self._responsive_peers[peer] = False
                 shadow.handle_ack(peer, reply, self._clock(), fraction)
             else:
                 message = f"another starting node also advertises {local_endpoint}"
@@ -331,7 +351,7 @@ def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Id
     return identity
 
 
-def _load_signatures(tls: Tls) -> Signatures:
+def _load_signatures(tls: Tls, clock: Callable[[], Now]) -> Signatures:
     """Return an object that signs and verifies endpoint states with the node's TLS credentials.
 
     Raises:
@@ -343,7 +363,7 @@ def _load_signatures(tls: Tls) -> Signatures:
     except ModuleNotFoundError as error:
         raise LocalStateError(str(error)) from None
     try:
-        return StateSignatures(tls)
+        return StateSignatures(tls, lambda: clock().wall)
     except SignatureError as error:
         raise LocalStateError(f"peers would reject signatures from the key in {tls.directory}: {error}") from None
 
@@ -421,6 +441,7 @@ def _build_initial_values(
     status = config.initial_status
     capabilities = [CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES]
     capabilities += [HEARTBEATS] * (config.failure_detection == "heartbeats")
+    capabilities += [TLS_OPTIONAL] * config.is_tls_optional
     values: dict[str, str | None] = {
         **dict(config.metadata),
         ApplicationState.DC: config.datacenter,

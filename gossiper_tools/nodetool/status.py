@@ -158,6 +158,11 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         for member in view.members
         if member.alive and not member.serving
     ]
+    if open_members := [addresses.format(member.endpoint) for member in view.members if member.is_tls_optional]:
+        notes.append(
+            f"tls_optional is set on {len(open_members)} of {len(view.members)} nodes, which accept peers and clients "
+            f"without a certificate: {', '.join(open_members)}"
+        )
     if any(member.endpoint not in view.ownership for member in view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
@@ -188,6 +193,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "evidence_age_seconds": message_to_dict(member.view)["evidence_age_seconds"],
             "serving": member.serving,
             "health_reason": member.health_reason,
+            "tls_optional": member.is_tls_optional,
         }
         for member in view.members
     ]

@@ -7,7 +7,9 @@ forwards the traffic to one of two Unix sockets on which the gRPC server listens
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+import socket
 import tempfile
 from contextlib import suppress
 from typing import Final
@@ -59,6 +61,27 @@ class DualPortProxy:
         await asyncio.gather(*self._connections, return_exceptions=True)
         shutil.rmtree(self._directory, ignore_errors=True)
 
+    async def _connect(self, path: str, caller: tuple[str, int]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the server from a socket that is named after the caller's address.
+
+        The server sees that name as the peer. Otherwise all callers would share one entry in its logs and its limits.
+
+        Returns:
+            The streams of the connection.
+        """
+        backend = socket.socket(socket.AF_UNIX)
+        try:
+            backend.setblocking(False)
+            name = f"{self._directory}/{caller[0]}:{caller[1]}"
+            with suppress(OSError):  # The name may be too long for a socket.
+                backend.bind(name)
+                os.unlink(name)  # noqa: PTH108 - the socket keeps its name
+            await asyncio.get_running_loop().sock_connect(backend, path)
+            return await asyncio.open_unix_connection(sock=backend)
+        except BaseException:
+            backend.close()
+            raise
+
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         if task is not None:
@@ -69,7 +92,7 @@ class DualPortProxy:
                 async with asyncio.timeout(_FIRST_BYTE_TIMEOUT_SECONDS):
                     first_byte = await reader.read(1)
                     path = self._tls_path if first_byte == _TLS_HANDSHAKE_BYTE else self._plaintext_path
-                    backend_reader, backend_writer = await asyncio.open_unix_connection(path)
+                    backend_reader, backend_writer = await self._connect(path, writer.get_extra_info("peername"))
                 try:
                     backend_writer.write(first_byte)
                     forwarders = {

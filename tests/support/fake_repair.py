@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 from commands import serve_admin
 
 from antientropy.admin import RepairAdmin
+from antientropy.config import RepairConfig
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import UnknownKeyspaceError
@@ -157,6 +158,7 @@ class FakeScheduler:
 
 @dataclass
 class FakeRepairService:
+    config = RepairConfig()
     updates: Sequence[RepairUpdate] = (STARTING, STREAMING, STREAMING, COMPLETED)
     error: Exception | None = None
     """The error to raise after the last update, if any."""

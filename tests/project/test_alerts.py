@@ -1,0 +1,62 @@
+"""Evaluates every alert rule with ``promtool``, on series that must fire it and on series that must not."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+RULES_PATH = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "alerts.yml"
+#: One sample a minute for two hours, which is longer than any rule waits.
+ZERO, ONE, RISING = "0x120", "1x120", "0+1x120"
+ALIVE, DOWN = 'gossiper_members{liveness="alive"}', 'gossiper_members{liveness="down"}'
+HEALTHY_SERIES = {ALIVE: "3x120", DOWN: ZERO}
+#: The alert, and the values of one series on a healthy node and on a node for which the alert must fire.
+CASES = [
+    ("MemberDown", DOWN, ZERO, ONE),
+    ("NodeIsCutOff", DOWN, "2x120", "4x120"),
+    ("NodeStandsStill", "gossiper_local_pauses_total", "9x120", RISING),
+    ("NodeIsOverloaded", "gossiper_local_health_score", "2x120", "3x120"),
+    ("GenerationNotWritten", "gossiper_generations_not_persisted_total", ONE, RISING),
+    ("InternalError", "gossiper_internal_errors_total", ONE, RISING),
+    ("TlsIsOptional", "gossiper_tls_optional", ZERO, ONE),
+    ("TlsIsOptional", "antientropy_tls_optional", ZERO, ONE),
+    ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
+    ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
+    ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
+    ("DiskRefusesWrites", "kvstore_commit_failures_total", ONE, RISING),
+]
+
+
+def test_every_alert_rule_has_a_case() -> None:
+    rules = [rule for group in yaml.safe_load(RULES_PATH.read_text())["groups"] for rule in group["rules"]]
+    assert {rule["alert"] for rule in rules} == {alert for alert, *_ in CASES}
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="requires promtool, which comes with Prometheus")
+def test_alerts_fire_for_unhealthy_nodes_only(tmp_path: Path) -> None:
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [
+                {"series": key, "values": text} for key, text in (HEALTHY_SERIES | {name: values}).items()
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})',
+                    "eval_time": "2h",
+                    "exp_samples": expected_samples,
+                }
+            ],
+        }
+        for alert, name, healthy, unhealthy in CASES
+        for values, expected_samples in ((healthy, []), (unhealthy, [{"labels": "{}", "value": 1}]))
+    ]
+    path = tmp_path / "tests.yml"
+    path.write_text(yaml.safe_dump({"rule_files": [str(RULES_PATH)], "tests": tests}))
+    for arguments in ("check", "rules", str(RULES_PATH)), ("test", "rules", str(path)):
+        result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
