@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         LocalStopped,
         StateChanged,
     )
+    from gossiper.core.identity.removal import RemovalTarget
     from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
@@ -92,6 +93,7 @@ __all__ = [
     "PublishError",
     "Query",
     "QueryAnswer",
+    "RemovalTarget",
     "StateChanged",
     "Status",
     "Tenure",
@@ -102,7 +104,7 @@ __all__ = [
 
 _PUBLIC_NAME_MODULES = (
     *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs", "explain.text"),
-    *("core.application_states", "core.events", "core.messages", "core.owners"),
+    *("core.application_states", "core.events", "core.messages", "core.owners", "core.identity.removal"),
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -65,16 +66,34 @@ def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> Non
     print_result(output, {"cluster_name": cluster_name, "authority_key": key_path}, text)
 
 
-@tls.command(epilog=format_examples("gossiper tls node 10.0.0.1", "gossiper tls node db-1.shop.internal 10.0.0.1"))
+@tls.command(
+    epilog=format_examples(
+        "gossiper tls node 10.0.0.1",
+        "gossiper tls node db-1.shop.internal 10.0.0.1",
+        "gossiper tls node '*.shop.internal'  # shared by many nodes",
+        "gossiper tls node 10.0.0.1 --new     # after a revocation",
+    )
+)
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--host-id", default="", metavar="UUID", help="Host id of an existing node, as shown by nodetool info.")
+@click.option(
+    "--host-id",
+    type=click.UUID,
+    metavar="UUID",
+    help="Let the holder use this host id, or replace the member that has it.",
+)
+@click.option("--new", is_flag=True, help="Create a new identity instead of renewing the one in the output directory.")
 @_authority_option
 @_out_option
 @_days_option
 @output_option
-def node(*, hosts: tuple[str, ...], host_id: str, authority: Path, out: Path | None, **options: Any) -> None:
-    """Issue a certificate for the node that is reachable at HOST."""
-    _issue(authority, out or authority / hosts[0], "node", name=host_id, hosts=hosts, **options)
+def node(
+    *, hosts: tuple[str, ...], host_id: uuid.UUID | None, new: bool, authority: Path, out: Path | None, **options: Any
+) -> None:
+    """Issue a certificate for the nodes that are reachable at HOST."""
+    if new and host_id is not None:
+        raise click.UsageError("--new creates an identity and --host-id names an existing one; use only one of them")
+    name = str(uuid.uuid4() if new else host_id or "")
+    _issue(authority, out or authority / hosts[0].replace("*", "wildcard"), "node", name=name, hosts=hosts, **options)
 
 
 @tls.command(epilog=format_examples("gossiper tls client website", "gossiper tls client alice --operator"))

@@ -66,6 +66,7 @@ from gossiper.core.effects import (
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
+    RevocationsChanged,
     RoundDue,
     SeedsChanged,
     Send,
@@ -101,6 +102,7 @@ from gossiper.core.messages import (
     GossipDigestAck2,
     GossipDigestSyn,
     Heartbeat,
+    Incumbent,
     IndirectEchoAck,
     IndirectEchoRequest,
     QueryResponse,
@@ -121,7 +123,7 @@ from gossiper.core.protocol import check_protocol_version
 from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
-from gossiper.core.versions import Now
+from gossiper.core.versions import REMOVAL_STEP, Now
 from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
 from gossiper.limits import HEALTH_SCORE_MAX
 
@@ -362,10 +364,13 @@ class GossipEngine:
             return []
         rejections, self.state.rejected = self.state.rejected, Counter()
         effects: list[Effect] = [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
+        sender, _ = _get_origin(event)
+        if isinstance(event, RequestReceived) and event.request.sender.identity is not None:
+            sender += f" ({event.request.sender.identity})"
+        if rejection := self.user_events.last_rejection:
+            self.user_events.last_rejection = ""
+            effects.append(Warn(f"event {sender}", f"rejected a user event from {sender} in the name of {rejection}"))
         if "forged" in rejections:
-            sender, _ = _get_origin(event)
-            if isinstance(event, RequestReceived):
-                sender += f" (host id {event.request.sender.host_id})"
             effects.append(
                 Warn(f"forged {sender}", f"rejected a forged state from {sender} for {self.state.last_forgery}")
             )
@@ -651,15 +656,17 @@ class GossipEngine:
         """Reject the request if the sender's certificate belongs to a node other than the one at its endpoint."""
         sender, table = request.sender, self.state.table
         slot = table.find_slot(sender.endpoint)
-        if not sender.host_id or slot is None or sender.generation == SHADOW_GENERATION:
+        if sender.identity is None or slot is None:
             return
-        if sender.generation == int(table.generation[slot]) and self.state.get_host_id(slot) not in {
-            None,
-            sender.host_id,
-        }:
+        # A new node at this address must be able to deliver its state, but cannot answer or vote for its predecessor.
+        is_testimony = isinstance(request, QueryResponse | IndirectEchoRequest | IndirectEchoAck | Suspicion)
+        if not is_testimony and not SHADOW_GENERATION < sender.generation == table.generation.item(slot):
+            return
+        host_id = self.state.find_holder_id(sender.endpoint, sender.generation)
+        if host_id is not None and not sender.identity.can_use_host_id(host_id):
             raise PeerProtocolError(
                 "wrong_sender",
-                f"host id {sender.host_id} claims endpoint {sender.endpoint}, which belongs to another node",
+                f"{sender.identity} claims endpoint {sender.endpoint}, which belongs to another node",
             )
 
     def _record_call_duration(self, event: ReplyReceived) -> list[Warn]:
@@ -688,7 +695,7 @@ class GossipEngine:
         match request, reply:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
                 fraction = event.deadline_fraction * self.schedule.get_deadline_factor(peer)
-                effects = self._handle_ack(syn, ack)
+                effects = self._handle_ack(peer, syn, ack)
                 if ack.sender.endpoint == peer:
                     self.state.record_ack(ack, min(HEALTH_SCORE_MAX, int(fraction / SLOW_CALL_FRACTION)))
                 return effects
@@ -702,15 +709,14 @@ class GossipEngine:
                 return self._handle_receipt(peer, push, receipt)
         return []
 
-    def _handle_ack(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+    def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         if self.stopped or ack.sender.generation == SHADOW_GENERATION:
             return []
         if ack.deferred or ack.partial_states:
             self._participation.record_transfer()
         if not ack.deferred:
             self._participation.record_exchange()
-        # A seed name may resolve to many nodes, so continue with the node that replied.
-        effects = self._digests.handle_ack(ack.sender.endpoint, syn, ack)
+        effects = self._digests.handle_ack(peer, syn, ack)
         self._record_contact(ack.sender)
         if not self.is_introduced:
             slot = self.state.table.find_slot(ack.sender.endpoint)
@@ -779,6 +785,7 @@ class GossipEngine:
         event: Publish
         | StatusChangeRequested
         | HealthChangeRequested
+        | RevocationsChanged
         | LeaveRequested
         | RemoveRequested
         | AssassinateRequested
@@ -798,6 +805,9 @@ class GossipEngine:
             case HealthChangeRequested(serving, reason):
                 self.local.publish_managed({ApplicationState.HEALTH: format_health(serving=serving, reason=reason)})
                 return []
+            case RevocationsChanged(summary):
+                self.local.publish_managed({ApplicationState.REVOCATIONS: summary})
+                return []
             case LeaveRequested():
                 # Leaving before NORMAL withdraws REPLACES, so the dead node is not forgotten.
                 keeps_replaces = (
@@ -810,7 +820,9 @@ class GossipEngine:
             case RemoveRequested(host_id, order):
                 return self._remove(build_removal(self.state, host_id), order)
             case AssassinateRequested(endpoint, force, order):
-                removal_state = build_assassination(self.state, endpoint, health=self.monitors.health, force=force)
+                removal_state = build_assassination(
+                    self.state, endpoint, health=self.monitors.health, force=force, order=order
+                )
                 return self._remove(removal_state, order)
             case Broadcast() | QueryRequested() | QueryResponseRequested():
                 return self.user_events.handle_command(event)
@@ -821,7 +833,11 @@ class GossipEngine:
         if signatures is not None:
             proof = (str(ApplicationState.ORDER), VersionedValue(removal_state.states_version, order))
             removal_state = signatures.sign(replace(removal_state, values=(*removal_state.values, proof)))
-            if error := signatures.find_error(removal_state):
+            # A new removal needs a current order even if its target is down.
+            host_id = removal_state.get(ApplicationState.HOST_ID) or ""
+            if error := signatures.find_error(
+                removal_state, Incumbent(host_id, removal_state.generation - REMOVAL_STEP)
+            ):
                 raise LifecycleError(f"cannot remove {removal_state.endpoint}: {error}")
         self.state.apply([removal_state], self.config.endpoint)
         return [Send(removal_state.endpoint, Removal(self.state.sender, removal_state))]

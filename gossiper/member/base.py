@@ -16,6 +16,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
+from gossiper.core.identity.removal import RemovalTarget, find_target_by_endpoint, find_target_by_host_id
 from gossiper.core.leadership import TERM_STEP_MAX
 from gossiper.core.messages import Query
 from gossiper.core.owners import Owner
@@ -61,11 +62,18 @@ class GossiperBase:
         """
         return self._runner.failure
 
+    @property
+    def certificate_error(self) -> str:
+        """The reason why peers reject this node's certificate, which is expiry or revocation, or an empty string."""
+        tls = self.config.credentials()
+        return "" if tls is None else tls.rejection_reason
+
     def not_ready_reason(self) -> str:
         """Check whether this node should receive requests, for use in readiness probes.
 
         Returns:
-            The reason why the node is not ready, or an empty string if it is gossiping and its application is serving.
+            The reason why the node is not ready, or an empty string if it is gossiping, its certificate (if any) is
+            valid and its application is serving.
         """
         try:
             local_view = self.member(self.endpoint)
@@ -73,6 +81,8 @@ class GossiperBase:
                 return self.failure or "gossip is disabled"
         except NotRunningError:
             return "the node is starting"
+        if self.certificate_error:
+            return self.certificate_error
         if not local_view.serving:
             return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
         return (
@@ -436,13 +446,34 @@ class GossiperBase:
         arguments.check_type("reason", reason, str, "a string")
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
+    def find_removal_target(self, name: str) -> RemovalTarget:
+        """Look up what an operator's order must name in order to remove a member from a cluster with TLS.
+
+        Args:
+            name: A host id or a unique prefix for :meth:`remove`, or a ``host:port`` for :meth:`assassinate`.
+
+        Returns:
+            The full host id, the endpoint, the generation and the replaced nodes of the member.
+
+        Raises:
+            LifecycleError: No node has this host id.
+            ValueError: ``name`` is empty, is an invalid endpoint, or matches several host ids.
+            NotRunningError: The gossiper has not been started.
+        """
+        if not arguments.check_text("name", name):
+            raise ValueError("name must not be empty")
+        if ":" in name:
+            endpoint = arguments.check_endpoint("name", name)
+            return self._read(lambda engine: find_target_by_endpoint(engine.state, endpoint))
+        return self._read(lambda engine: find_target_by_host_id(engine.state, engine.state.expand_host_id(name)))
+
     def remove(self, host_id: str, *, order: str = "") -> str:
         """Permanently remove a dead node from the cluster.
 
         Args:
             host_id: The host id of the dead node, or a unique prefix of it.
-            order: An authorization for this removal, signed by an operator with ``peerkit.tls.signatures.sign_order``.
-                Required with TLS.
+            order: An authorization for this removal, signed by an operator with ``peerkit.tls.orders.sign_order``.
+                Required with TLS. It must name what :meth:`find_removal_target` returns.
 
         Returns:
             The full host id of the removed node.

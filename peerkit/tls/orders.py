@@ -11,6 +11,7 @@ from peerkit.tls.identity import OPERATOR, Identity
 from peerkit.tls.signatures import SignatureError, sign, verify_signature
 
 _PURPOSE: Final = "order"
+_FIELD_TYPES: Final = (str, str, int, int, str, str)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,10 @@ class Order:
     """The canonical endpoint of the member."""
     replaces: str = ""
     """The member's list of the nodes that it has replaced, which must stay replaced after its removal."""
+
+    def __str__(self) -> str:
+        text = f"{self.action} {self.target or 'an unknown member'} at {self.endpoint} in generation {self.generation}"
+        return f"{text}, which replaced {self.replaces}" if self.replaces else text
 
 
 def sign_order(tls: Tls, order: Order) -> str:
@@ -62,6 +67,9 @@ def verify_order(tls: Tls, signed_order: str, *, historical: bool = False) -> tu
     if signer.role != OPERATOR:
         raise SignatureError(f"only operators may remove nodes, but the order was signed by {signer}")
     try:
-        return Order(*json.loads(text)), signer
-    except (ValueError, TypeError):
-        raise SignatureError(f"the order of {signer} is malformed") from None
+        fields = json.loads(text)
+    except (ValueError, RecursionError):
+        fields = None
+    if not isinstance(fields, list) or tuple(map(type, fields)) != _FIELD_TYPES:
+        raise SignatureError(f"the order of {signer} is malformed")
+    return Order(*fields), signer

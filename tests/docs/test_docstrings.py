@@ -59,6 +59,7 @@ RESULT_CLASSES = {
     "gossiper.LeaderChanged",
     "gossiper.LeaveReport",
     "gossiper.Owner",
+    "gossiper.RemovalTarget",
     "gossiper.Tenure",
     "gossiper.Query",
     "gossiper.QueryAnswer",

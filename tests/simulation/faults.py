@@ -16,6 +16,7 @@ from typing import Final
 
 from gossiper import DeliveryError, GossipError
 from gossiper.core.application_states import GONE_STATUSES
+from tests.simulation.clients import Clients
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
@@ -108,13 +109,17 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
         return
     for machine in sorted(world.retired, key=lambda candidate: candidate.number):
         while True:
-            gossiper = next((candidate.member for candidate in core if candidate.member is not None), None)
-            if gossiper is not None:
-                view = gossiper.member(machine.endpoint)
-                if view is None or view.host_id != machine.host_id or view.status in GONE_STATUSES:
-                    break
+            gossipers = [candidate.member for candidate in core if candidate.member is not None]
+            # The machine may have been given a new host id with which it never started, so go by its address.
+            views = [(gossiper, gossiper.member(machine.endpoint)) for gossiper in gossipers]
+            leftovers = [(gossiper, view) for gossiper, view in views if view and view.status not in GONE_STATUSES]
+            leftovers = [(gossiper, view) for gossiper, view in leftovers if view.states_version and view.host_id]
+            if len(gossipers) == len(core) and not leftovers:
+                break
+            for gossiper, view in leftovers[:1]:
                 with suppress(GossipError):
-                    gossiper.remove(machine.host_id)
+                    host_id = view.host_id or ""
+                    gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
             await asyncio.sleep(1.0)
 
 
@@ -357,10 +362,11 @@ async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -
         victim = rng.choice(victims)
         try:
             if rng.random() < 0.3:
-                order = machine.sign_as_operator(f"assassinate {victim.endpoint}")
+                order = machine.sign_as_operator(gossiper, "assassinate", victim.endpoint)
                 gossiper.assassinate(victim.endpoint, force=rng.random() < 0.5, order=order)
             else:
-                gossiper.remove(victim.host_id or "", order=machine.sign_as_operator(f"remove {victim.host_id}"))
+                host_id = victim.host_id or ""
+                gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
         except GossipError as error:
             world.log(f"{victim.endpoint} cannot be removed: {error}")
 
@@ -440,6 +446,33 @@ async def lose_rows(world: World, machine: Machine, _rng: Random, seconds: float
     await world.revive(machine)
 
 
+async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
+    """Wipe the whole disk, and start a node at the same address, often while it can reach no other node.
+
+    The node has a new or the same host id, and may be told to replace its predecessor. Afterward, clients read a
+    key that the predecessor had helped to acknowledge.
+    """
+    assert isinstance(machine, StoreMachine)
+    clients = Clients(world, world.rows)
+    key, lagging = await clients.put_on_bare_majority(machine, rng)
+    await machine.crash()
+    if machine.is_idle and machine not in world.retired and _do_others_have_all_rows(world, machine):
+        host_id = machine.host_id
+        machine.reset_as_new_node()
+        kind = rng.choice(["new", "replace", "same host id"])
+        machine.replaces = host_id if kind == "replace" else None
+        machine.host_id = host_id if kind == "same host id" else machine.host_id
+        world.log(f"{machine.endpoint} is wiped: {kind}")
+    others = [other.endpoint for other in world.machines if other is not machine] if rng.random() < 0.7 else []
+    world.network.cut_off([machine.endpoint], others, "both")
+    if machine not in world.retired:
+        await machine.start()
+    world.network.cut_off([machine.endpoint], others, "both", heal=True)
+    await world.revive(machine)
+    await world.hold_fault(rng.uniform(0.0, 4.0))
+    await clients.read_through([*lagging, machine], key, rng)
+
+
 def _do_others_have_all_rows(world: World, machine: Machine) -> bool:
     """Return True if no other machine is missing rows."""
     others = (other for other in world.machines if other is not machine and other not in world.retired)
@@ -450,6 +483,6 @@ FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
-        *(publish, purge, disable, join, leave, remove, replace, replace_alive, half_writes, lose_rows),
+        *(publish, purge, disable, join, leave, remove, replace, replace_alive, half_writes, lose_rows, wipe),
     )
 }

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from gossiper import AsyncGossiper
 from gossiper.wire.signatures import StateSignatures
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
+from peerkit.tls.orders import Order, sign_order
 
 
 class Authority:
@@ -25,6 +27,14 @@ class Authority:
             self.directory, target, role, name=host_id if role == "node" else name, hosts=[host], days=days
         )
         return target
+
+
+def sign_removal(operator: Tls, member: AsyncGossiper, action: str, name: str, wall_seconds: float) -> str:
+    """Look up ``name`` on ``member`` and sign the order to remove it, as nodetool does."""
+    target = member.find_removal_target(name)
+    expires_at = int(wall_seconds) + 60
+    order = Order(action, target.host_id, target.generation, expires_at, target.endpoint, target.replaces)
+    return sign_order(operator, order)
 
 
 class Signatures(StateSignatures):

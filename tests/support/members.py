@@ -18,13 +18,12 @@ import functools
 import inspect
 import itertools
 import os
-import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Concatenate, Final, ParamSpec, cast
 
-from certificates import Authority
+from certificates import Authority, sign_removal
 
 from gossiper import (
     AsyncGossiper,
@@ -49,13 +48,21 @@ from gossiper import (
 )
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import EngineEvent, RoundDue
-from gossiper.core.endpoints import parse_endpoint
+from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 from peerkit.tls.credentials import Tls
-from peerkit.tls.orders import Order, sign_order
+from peerkit.tls.identity import NODE, Identity, format_identity_uri
 
 WITH_TLS: Final = bool(os.environ.get("WITH_TLS"))
+_SHARED_NAME: Final = "members"
+
+
+def adapt_host_id(host_id: str, cluster: str = "test") -> str:
+    """Return the host id that a member gets for the configured ``host_id``. With TLS, it must match the certificate."""
+    identity = Identity(cluster, NODE, _SHARED_NAME, (), format_identity_uri(cluster, NODE, _SHARED_NAME), "")
+    return identity.make_host_id(host_id) if WITH_TLS else host_id
+
 
 P = ParamSpec("P")
 Subject = AsyncGossiper | str
@@ -120,26 +127,26 @@ class Members(MemoryCluster):
         if not WITH_TLS:
             return await super()._start(config, endpoint)
         assert self._directory is not None
-        cluster, host_id = config.cluster_name, (config.host_id or "").lower()
+        cluster = config.cluster_name
         if cluster not in self._authorities:
             self._authorities[cluster] = Authority(Path(self._directory.name) / f"tls {cluster}", cluster)
         authority = self._authorities[cluster]
         host = parse_endpoint(config.advertise or endpoint)[0]
-        # Without a configured host id, the identity belongs to the data directory, or is new if there is none.
-        name = f"{host_id or config.data_dir or uuid.uuid4()} {host}".replace("/", "_")
-        tls = authority.directory / name
+        # All members share an identity, as pods do, so that any of them can replace any other.
+        tls = authority.directory / host
         if not tls.exists():
-            authority.issue(name, host=host, host_id=host_id)
-        member = await super()._start(replace(config, tls=tls), endpoint)
+            authority.issue(host, host=host, host_id=_SHARED_NAME)
+        host_id = config.host_id and adapt_host_id(config.host_id, cluster)
+        member = await super()._start(replace(config, tls=tls, host_id=host_id), endpoint)
         operator = Tls(authority.issue("alice", "operator"))
 
-        def order(text: str) -> str:
-            return sign_order(operator, Order(*text.split(), *[int(self._get_clock(endpoint)().wall) + 60] * 2))
+        def order(action: str, name: str) -> str:
+            return sign_removal(operator, member, action, name, self._get_clock(endpoint)().wall)
 
         remove, assassinate = member.remove, member.assassinate
-        cast("Any", member).remove = lambda host_id: remove(host_id, order=order(f"remove {host_id}"))
+        cast("Any", member).remove = lambda host_id: remove(host_id, order=order("remove", host_id))
         cast("Any", member).assassinate = lambda endpoint, force=False: assassinate(
-            endpoint, force=force, order=order(f"assassinate {endpoint}")
+            endpoint, force=force, order=order("assassinate", canonical_endpoint(endpoint))
         )
         return member
 

@@ -259,9 +259,11 @@ class LocalEndpoint:
             return published_effects  # Nothing is deleted, expiring or signed.
         expired_keys = [key for key, value in states.items() if 0 < value.expires_at_ms <= self._state.now.wall_ms]
         version = self.next_version()
-        if (expired_keys or self._state.has_new_certificate()) and version is not None:
+        if version is None:
+            return published_effects
+        has_purged = self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
+        if expired_keys or self._state.has_new_certificate() or (has_purged and self._state.signatures is not None):
             self._state.publish(dict.fromkeys(sorted(expired_keys)), version, {})
-        self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
         return published_effects
 
     def publish(self, event: Publish) -> list[Published]:

@@ -8,7 +8,7 @@ heartbeat is already known. (Cassandra's assassinate blocked gossip for 34 s.)
 from __future__ import annotations
 
 import zlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from gossiper.core.application_states import (
     GONE_STATUSES,
@@ -36,6 +36,44 @@ REMOVAL_TICK: Final = 1 << 16
 REMOVAL_INTERVAL_MS: Final = INTERVAL_MS_MIN
 
 
+class RemovalTarget(NamedTuple):
+    """The member that a removal would affect. With TLS, an operator's order must name exactly these fields."""
+
+    host_id: str
+    """The full host id, or an empty string if this node knows none for the endpoint."""
+    endpoint: str
+    generation: int
+    """The member's last known generation. For an unknown endpoint, it is just below the current time."""
+    replaces: str
+    """The member's REPLACES value, or an empty string. The nodes that it lists must stay replaced."""
+
+
+def find_target_by_host_id(state: ClusterState, host_id: str) -> RemovalTarget:
+    """Return the member with ``host_id``, which may have been dead since before a full cluster restart.
+
+    Raises:
+        LifecycleError: If the member is unknown.
+    """
+    saved_peer = state.saved_peers.find_by_host_id(host_id)
+    endpoint = state.find_endpoint(host_id) or (None if saved_peer is None else saved_peer.endpoint)
+    if endpoint is None or endpoint not in state.table:
+        raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+    return find_target_by_endpoint(state, endpoint)
+
+
+def find_target_by_endpoint(state: ClusterState, endpoint: str) -> RemovalTarget:
+    """Return the member at ``endpoint``, which may be unknown."""
+    slot, saved_peer = state.table.find_slot(endpoint), state.saved_peers.get(endpoint)
+    if slot is not None and saved_peer is not None:
+        return RemovalTarget(saved_peer.host_id, endpoint, saved_peer.generation, "")
+    if slot is None or not state.table.generation[slot]:
+        # Its generations are unknown, but the current time is higher than that of any earlier start.
+        return RemovalTarget("", endpoint, int(state.now.wall) - REMOVAL_STEP, "")
+    view = state.get_view(slot)
+    replaces = view.get(ApplicationState.REPLACES) if view.status in JOINED_STATUSES else None
+    return RemovalTarget(view.host_id or "", endpoint, view.generation, replaces or "")
+
+
 def build_removal(state: ClusterState, host_id: str) -> EndpointState:
     """Return a new generation that marks the node with ``host_id`` as removed.
 
@@ -43,16 +81,12 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
         LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
     """
     status = format_removed_status(host_id, state.now.wall)
-    endpoint = state.find_endpoint(host_id)
-    slot = None if endpoint is None else state.table.find_slot(endpoint)
-    if slot is None:
-        # The node may have been dead since before a full cluster restart.
-        saved_peer = state.saved_peers.find_by_host_id(host_id)
-        slot = None if saved_peer is None else state.table.find_slot(saved_peer.endpoint)
-        if saved_peer is None or slot is None:
-            raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+    target = find_target_by_host_id(state, host_id)
+    endpoint, slot = target.endpoint, state.table.find_slot(target.endpoint)
+    assert slot is not None  # noqa: S101 - the target was just found in the table
+    if not state.table.generation[slot]:
         _check_startup_grace(state, slot)
-        return _build_next_generation(state, slot, status, host_id)
+        return _build_next_generation(state, target, status)
     _check_removable(state, slot)
     if state.table.liveness[slot] != LivenessCode.DOWN:
         raise LifecycleError(
@@ -68,27 +102,29 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
             f"cannot remove {endpoint}: it is down, but still running and sending heartbeats; "
             "ask 'nodetool why' about it, or stop it first"
         )
-    return _build_next_generation(state, slot, status, host_id)
+    return _build_next_generation(state, target, status)
 
 
-def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
+def build_assassination(
+    state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool, order: str = ""
+) -> EndpointState:
     """Return a new generation that marks the node at ``endpoint`` as having left.
 
-    Local pauses recorded in ``health`` do not count toward the endpoint's silence.
+    Local pauses recorded in ``health`` do not count toward the endpoint's silence. With TLS, ``order`` supplies
+    the generation of an unknown endpoint, because the clock has advanced since the operator looked it up.
 
     Raises:
         LifecycleError: If the endpoint is the local node, has already left or been removed, or may still be sending
             heartbeats and ``force`` is not set.
     """
     now, status = state.now, format_left_status(state.now.wall)
-    slot, saved_peer = state.table.find_slot(endpoint), state.saved_peers.get(endpoint)
-    if slot is not None and not state.table.generation[slot] and not force:
-        _check_startup_grace(state, slot)
-    if slot is None or (saved_peer is None and not state.table.generation[slot]):
-        # Its generations are unknown, but the current time is higher than that of any earlier start.
-        return _build_state(state, endpoint, int(now.wall), {ApplicationState.STATUS: status})
-    if saved_peer is not None:
-        return _build_next_generation(state, slot, status, saved_peer.host_id)
+    slot, target = state.table.find_slot(endpoint), find_target_by_endpoint(state, endpoint)
+    if slot is None or not state.table.generation[slot]:
+        if slot is not None and not force:
+            _check_startup_grace(state, slot)
+        if not target.host_id and state.signatures is not None:
+            target = target._replace(generation=state.signatures.read_order_generation(order) or target.generation)
+        return _build_next_generation(state, target, status)
     _check_removable(state, slot)
     received_at = float(state.table.received_at[slot])
     silence_seconds = now.monotonic - received_at
@@ -106,7 +142,7 @@ def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHeal
             f"cannot assassinate {endpoint}: it is alive and sent a heartbeat {silence_seconds:.1f} s ago; "
             "stop it first, or use --force"
         )
-    return _build_next_generation(state, slot, status, state.get_view(slot).host_id)
+    return _build_next_generation(state, target, status)
 
 
 def _check_removable(state: ClusterState, slot: int) -> None:
@@ -130,29 +166,18 @@ def _check_startup_grace(state: ClusterState, slot: int) -> None:
         )
 
 
-def _build_next_generation(state: ClusterState, slot: int, status: str, host_id: str | None) -> EndpointState:
-    """Build the state that records a removal, in the generation after the endpoint's last known one."""
-    endpoint = state.table.get_endpoint(slot)
-    saved_peer = state.saved_peers.get(endpoint)
-    generation = (int(state.table.generation[slot]) if saved_peer is None else saved_peer.generation) + REMOVAL_STEP
+def _build_next_generation(state: ClusterState, target: RemovalTarget, status: str) -> EndpointState:
+    """Build the state that records a removal, in the generation after the target's last known one."""
+    endpoint, generation = target.endpoint, target.generation + REMOVAL_STEP
     if generation > state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
         raise LifecycleError(
             f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
         )
     values = {ApplicationState.STATUS: status}
-    if host_id is not None:
-        values[ApplicationState.HOST_ID] = host_id
-    # If the node had joined, the nodes that it replaced must stay replaced.
-    view = state.get_view(slot)
-    replaces = view.get(ApplicationState.REPLACES)
-    if replaces is not None and view.status in JOINED_STATUSES:
-        values[ApplicationState.REPLACES] = replaces
-    return _build_state(state, endpoint, generation, values)
-
-
-def _build_state(
-    state: ClusterState, endpoint: str, generation: int, values: dict[ApplicationState, str]
-) -> EndpointState:
+    if target.host_id:
+        values[ApplicationState.HOST_ID] = target.host_id
+    if target.replaces:
+        values[ApplicationState.REPLACES] = target.replaces
     values[ApplicationState.REMOVED_BY] = state.get_host_id(state.local_slot) or ""
     content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
     # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.

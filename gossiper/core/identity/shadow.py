@@ -28,6 +28,7 @@ from gossiper.core.application_states import (
     parse_replaces,
     parse_status,
 )
+from gossiper.core.endpoints import parse_endpoint
 from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -338,6 +339,8 @@ class ShadowRound:
     def _merge_state(self, state: EndpointState, now: Now) -> None:
         is_saved_peer = state.heartbeat == PLACEHOLDER_HEARTBEAT
         peers = self._saved_peers if is_saved_peer else self._peers
+        if is_saved_peer:  # It is not signed, so it must not pass on values such as JOB_RUNS.
+            state = replace(state, values=tuple(pair for pair in state.values if pair[0] == ApplicationState.HOST_ID))
         known_node = peers.get(state.endpoint)
         if len(peers) >= ENDPOINTS_MAX if known_node is None else state.generation < known_node.state.generation:
             return
@@ -347,7 +350,9 @@ class ShadowRound:
             state = replace(
                 full_state, heartbeat=max(state.heartbeat, known_node.state.heartbeat)
             )  # ACKs may arrive late.
-        if self.config.signatures is not None and not is_saved_peer and self.config.signatures.find_error(state):
+        # A member whose certificate was revoked or has expired still counts, and can be replaced.
+        signatures = self.config.signatures
+        if signatures is not None and not is_saved_peer and signatures.find_error(state, historical=True):
             return
         if known_node is None or (state.generation > known_node.state.generation and not is_saved_peer):
             peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
@@ -404,7 +409,10 @@ class ShadowRound:
         # While a seed provider cannot be read, there may be a cluster that this node does not know about.
         is_seed, was_member = config.is_seed and not config.seed_errors, bool(config.known_peers)
         waited_seconds = now.monotonic - self._started_at
-        if not is_rejected_by_all:
+        if self._is_replacement_pending():
+            if not is_rejected_by_all and waited_seconds < config.timeout_seconds:
+                return None
+        elif not is_rejected_by_all:
             if is_seed and self._should_start_first():
                 return self._build_result(is_alone=True)
             has_waited_enough = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
@@ -419,11 +427,22 @@ class ShadowRound:
             if is_seed or was_member:
                 return self._build_result(is_alone=True)
         attempts = [f"{peer} ({error or 'no reply yet'})" for peer, error in zip(self.targets, failures, strict=True)]
+        if self._is_replacement_pending():
+            raise JoinError(
+                f"cannot replace {config.replace}: reached no member of cluster {config.cluster_name!r} in "
+                f"{waited_seconds:.1f} s; tried {'; '.join((*attempts, *config.seed_errors))}. A replacement never "
+                "starts a new cluster, so try again when another seed is running, or add a running member to the seeds"
+            )
         raise JoinError(
             f"reached no member of cluster {config.cluster_name!r} in {waited_seconds:.1f} s; "
             f"tried {'; '.join((*attempts, *config.seed_errors))}. "
             "Check that a seed is running, and that its address and the cluster name are correct"
         )
+
+    def _is_replacement_pending(self) -> bool:
+        """Return True if this node must replace another, and its saved peers do not show that it already has."""
+        target, known_peers = self.config.replace, self.config.known_peers
+        return target is not None and (not known_peers or target in known_peers or target in known_peers.values())
 
     def _should_start_first(self) -> bool:
         """Return True if this seed can start the cluster without waiting for another node.
@@ -506,6 +525,12 @@ class ShadowRound:
             )
         if old_node.host_id is None:
             raise JoinError(f"cannot replace {target}: no peer knows the host id of {old_node.state.endpoint}")
+        replaced_node = ReplacedNode(old_node.host_id, old_node.state.generation)
+        if config.signatures is not None and not config.signatures.filter_replaces(config.host_id, [replaced_node]):
+            raise JoinError(
+                f"cannot replace {target}: the certificate of this node may not use its host id; issue one with "
+                f"`gossiper tls node {parse_endpoint(config.endpoint)[0]} --host-id {old_node.host_id}`"
+            )
         if self._may_be_alive(old_node, now):
             return None
         if config.replace_needs_majority and not self._has_live_majority(
@@ -624,6 +649,8 @@ class ShadowRound:
         for peer in superseded_nodes:
             if peer.status in JOINED_STATUSES:
                 replaced_nodes += parse_replaces(peer.state.get(ApplicationState.REPLACES))
+        if config.signatures is not None:
+            replaced_nodes = list(config.signatures.filter_replaces(config.host_id, replaced_nodes))
         return format_replaces(node for node in replaced_nodes if node.host_id != config.host_id)
 
     # -- clock skew --------------------------------------------------------------------------------------------------

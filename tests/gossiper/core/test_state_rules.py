@@ -452,9 +452,25 @@ class FakeSignatures:
         proof = ("CERTIFICATE", VersionedValue(full_state.states_version, self.certificate))
         return replace(full_state, values=(*full_state.values, proof))
 
-    def find_error(self, full_state: EndpointState) -> str:
-        self.verified.append(full_state)
+    def find_error(self, full_state: EndpointState, _incumbent: object = None, *, historical: bool = False) -> str:
+        if not historical:
+            self.verified.append(full_state)
         return "bad_signature" if full_state.get("forged") else ""
+
+
+def test_a_value_beyond_the_signed_version_is_not_recorded_as_a_claim() -> None:
+    node = StateDriver(signatures=FakeSignatures())
+    node.state.publish({"HOST_ID": "local"}, 10, {})
+    node.state.apply([replace(node.export(LOCAL), values=(("HOST_ID", VersionedValue(11, "other")),))], A)
+    assert not node.state.claims
+
+
+def test_an_address_is_free_only_in_a_later_generation_of_a_member_that_is_down(node: StateDriver) -> None:
+    assert node.state.find_holder_id(A, GENERATION) is None
+    slot = node.add_member(HOST_ID="a")
+    assert [node.state.find_holder_id(A, GENERATION + step) for step in (-1, 0, 1)] == ["a", "a", "a"]
+    node.state.mark_dead(slot, "convicted")
+    assert [node.state.find_holder_id(A, GENERATION + step) for step in (-1, 0, 1)] == ["a", "a", None]
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from members import DROP_FAULT, Members, cluster_of, delay_by, fault_on_link
+from members import DROP_FAULT, Members, adapt_host_id, cluster_of, delay_by, fault_on_link
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
@@ -40,7 +40,7 @@ async def test_rejected_node_is_invisible_to_members(
 @cluster_of(1)
 async def test_host_id_is_case_insensitive(cluster: Members) -> None:
     host_id = "aabbccdd-0000-4000-8000-0000000000ee"
-    assert (await cluster.start_node(host_id=host_id.upper())).host_id == host_id
+    assert (await cluster.start_node(host_id=host_id.upper())).host_id == adapt_host_id(host_id)
 
 
 @pytest.mark.parametrize("size", [2, 5])

@@ -6,14 +6,14 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from members import DROP_FAULT, WITH_TLS, Members, cluster_of, delay_by, duplicate_after, fault_on_link
+from members import DROP_FAULT, WITH_TLS, Members, adapt_host_id, cluster_of, delay_by, duplicate_after, fault_on_link
 
 from gossiper import GossipError, LifecycleError
 from gossiper.core.messages import GossipDigestAck2
 
 DAY_SECONDS = 86_400.0
 NEW_ENDPOINT = "10.0.0.8:7000"
-NEW_HOST_ID = "00000000-0000-4000-8000-000000000008"
+NEW_HOST_ID = adapt_host_id("00000000-0000-4000-8000-000000000008")
 CRASH_AND_RESTART_EVENTS = ["joined", "alive", "dead: convicted", "restarted", "alive"]
 
 

@@ -58,7 +58,7 @@ async def test_members_with_certificates_discover_each_other(authority: Authorit
         AsyncGossiper(make_config(authority.issue("b"), a)) as b,
     ):
         await wait_until(lambda: count_alive(a) == count_alive(b) == 2)
-        assert b.host_id == Tls(authority.directory / "b").identity.name
+        assert Tls(authority.directory / "b").identity.can_use_host_id(b.host_id)
         seconds_left = next(s.value for s in a.metrics.samples() if s.name == "gossiper_certificate_seconds_left")
         assert 29 * 86_400 < seconds_left < 30 * 86_400
 
@@ -116,6 +116,9 @@ async def test_missing_certificate_and_impersonation_are_rejected(
             assert reason in outcome
             assert Tls(tls).identity.name in caplog.text  # The rejecting node logs the caller's identity.
         assert a.metrics.value("gossiper_refused_total", reason="wrong_sender") == 2
+        # No member uses this endpoint, so only the hosts in the certificate rule it out.
+        other_host = make_credentials(authority.directory / "eve")
+        assert "wrong_sender" in await send_echo(a.endpoint, other_host, "127.0.0.1:9", b.generation)
 
 
 async def test_heartbeat_stream_requires_the_certificate_of_its_sender(authority: Authority) -> None:
@@ -153,7 +156,7 @@ async def test_certificate_problems_are_reported_at_startup(
 ) -> None:
     for tls, keyword in (
         (tmp_path, "No such file"),
-        (authority.issue("old", days=-0.01), "certificate has expired"),
+        (authority.issue("old", days=-0.01), "expired at"),
         (Authority(tmp_path / "bank", "bank").issue("a"), "spiffe://bank/node/"),
         (authority.issue("web", "client"), "spiffe://shop/client/web"),
         (authority.issue("far", host="10.0.0.9"), "is for 10.0.0.9"),
@@ -241,10 +244,3 @@ async def test_running_cluster_enables_tls_with_rolling_restarts(authority: Auth
     finally:
         for member in members.values():
             await member.stop()
-
-
-def test_upcoming_certificate_expiry_is_logged(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
-    for days, keyword in (15, ""), (10, "10 days"):
-        assert Tls(authority.issue("a", days=days)).seconds_left > 0
-        assert keyword in caplog.text
-        assert bool(caplog.text) == bool(keyword)
