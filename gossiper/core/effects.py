@@ -120,6 +120,13 @@ class HealthChangeRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class RevocationsChanged:
+    """A request to publish the summary of this node's revocation lists."""
+
+    summary: str
+
+
+@dataclass(frozen=True, slots=True)
 class CandidacyRequested:
     """A request to become a candidate for a role, because the application has a job for it."""
 
@@ -219,6 +226,7 @@ EngineEvent = (
     | Publish
     | StatusChangeRequested
     | HealthChangeRequested
+    | RevocationsChanged
     | CandidacyRequested
     | HigherTokenReported
     | JobCompleted

@@ -538,3 +538,80 @@ class GossipService(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class RevocationServiceStub(object):
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.FetchRevocations = channel.unary_unary(
+                '/gossiper.v1.RevocationService/FetchRevocations',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsRequest.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsResponse.FromString,
+                _registered_method=True)
+
+
+class RevocationServiceServicer(object):
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS.
+    """
+
+    def FetchRevocations(self, request, context):
+        """Returns the receiver's lists. A node calls this at startup, and when a peer publishes another digest as its
+        REVOCATIONS state. It is the only call that a revoked node may make, so that it can verify why it is rejected.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_RevocationServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'FetchRevocations': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchRevocations,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsRequest.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'gossiper.v1.RevocationService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('gossiper.v1.RevocationService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class RevocationService(object):
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS.
+    """
+
+    @staticmethod
+    def FetchRevocations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.RevocationService/FetchRevocations',
+            gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsRequest.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.FetchRevocationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

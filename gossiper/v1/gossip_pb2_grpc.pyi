@@ -194,3 +194,40 @@ class GossipServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reports that targets of an indirect probe have not replied in time."""
 
 def add_GossipServiceServicer_to_server(servicer: GossipServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class RevocationServiceStub:
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RevocationServiceAsyncStub: ...
+    FetchRevocations: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.FetchRevocationsRequest, _gossip_pb2.FetchRevocationsResponse]
+    """Returns the receiver's lists. A node calls this at startup, and when a peer publishes another digest as its
+    REVOCATIONS state. It is the only call that a revoked node may make, so that it can verify why it is rejected.
+    """
+
+@_typing.type_check_only
+class RevocationServiceAsyncStub(RevocationServiceStub):
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    FetchRevocations: _aio.UnaryUnaryMultiCallable[_gossip_pb2.FetchRevocationsRequest, _gossip_pb2.FetchRevocationsResponse]  # type: ignore[assignment]
+    """Returns the receiver's lists. A node calls this at startup, and when a peer publishes another digest as its
+    REVOCATIONS state. It is the only call that a revoked node may make, so that it can verify why it is rejected.
+    """
+
+class RevocationServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Serves the signed lists of revoked certificates, on the gossip port of a node with TLS."""
+
+    @_abc_1.abstractmethod
+    def FetchRevocations(
+        self,
+        request: _gossip_pb2.FetchRevocationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_gossip_pb2.FetchRevocationsResponse, _abc.Awaitable[_gossip_pb2.FetchRevocationsResponse]]:
+        """Returns the receiver's lists. A node calls this at startup, and when a peer publishes another digest as its
+        REVOCATIONS state. It is the only call that a revoked node may make, so that it can verify why it is rejected.
+        """
+
+def add_RevocationServiceServicer_to_server(servicer: RevocationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

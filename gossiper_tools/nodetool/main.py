@@ -16,6 +16,7 @@ from gossiper_tools.nodetool import (
     netstats,
     repair,
     repair_admin,
+    revocation,
     ring,
     status,
     topology,
@@ -49,7 +50,15 @@ Examples:
 
 
 #: Commands that take a node out of service, and are therefore never suggested as the correction of a typo.
-_DISRUPTIVE_COMMANDS: Final = ("disablegossip", "decommission", "drain", "removenode", "assassinate", "recreate")
+_DISRUPTIVE_COMMANDS: Final = (
+    "disablegossip",
+    "decommission",
+    "drain",
+    "removenode",
+    "assassinate",
+    "recreate",
+    "revoke",
+)
 
 
 @click.group(
@@ -109,6 +118,8 @@ for _command in (
     topology.drain,
     topology.removenode,
     topology.assassinate,
+    revocation.revoke,
+    revocation.revocations,
 ):
     nodetool.add_command(_command)
 
