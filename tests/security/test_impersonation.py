@@ -34,6 +34,7 @@ from gossiper.core.effects import (
     Stop,
     Warn,
 )
+from gossiper.core.identity.shadow import ShadowConfig, ShadowRound
 from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     Conviction,
@@ -57,6 +58,7 @@ from gossiper.core.messages import (
     UserEvent,
     VersionedValue,
 )
+from gossiper.core.quarantine import SavedPeer, build_saved_state
 from gossiper.errors import PeerProtocolError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
@@ -578,6 +580,37 @@ def test_false_votes_and_probe_requests_do_not_convict_a_reachable_member(cluste
             cluster.attack(target, Suspicion(cluster.get_sender(), suspects))
         cluster.run(1)
     assert not cluster.get_convictions()
+
+
+def test_member_can_invent_members_on_its_own_host_until_they_are_convicted(cluster: SignedCluster) -> None:
+    tls = cluster.get_tls(EVE)
+    state = replace(cluster.export(EVE), endpoint=UNKNOWN)
+    state = add_values(state, {"HOST_ID": VersionedValue(state.states_version, tls.identity.make_host_id("1" * 32))})
+    cluster.push_state(A, Signatures(tls.directory).sign(state))
+    assert UNKNOWN in cluster.list_owners(A)
+    cluster.run(3 * RECOVERY_ROUNDS)
+    assert cluster.get_liveness(UNKNOWN) == {"down"}
+    assert UNKNOWN not in cluster.list_owners(A)
+
+
+def test_starting_node_does_not_adopt_peers_that_its_seed_invents(cluster: SignedCluster) -> None:
+    config = ShadowConfig(
+        cluster_name="test",
+        endpoint=UNKNOWN,
+        host_id="new",
+        seeds=(EVE,),
+        interval_seconds=1.0,
+        timeout_seconds=30.0,
+        signatures=Signatures(cluster.get_tls(VICTIM).directory),
+    )
+    shadow_round, empty = ShadowRound(config, cluster.now), DigestColumns.empty()
+    saved_state = build_saved_state(SavedPeer("10.0.0.8:7000", "saved", "", "", 5), 1000)
+    states = (cluster.export(EVE), saved_state, replace(cluster.export(A), endpoint="10.0.0.9:7000"))
+    ack = GossipDigestAck(cluster.get_sender(), cluster.now.wall_ms, empty, empty, states)
+    shadow_round.handle_ack(EVE, ack, cluster.now)
+    result = shadow_round.decide(cluster.now)
+    assert result is not None
+    assert set(result.running_peers) == set(result.peers) == {EVE}
 
 
 def test_flood_of_queries_crowds_out_other_queries_until_it_times_out(

@@ -58,7 +58,8 @@ class ReplayWindows:
         self._origins_by_signer.setdefault(signer, {})[origin] = None
         if len(self._windows) > ORIGINS_MAX:
             # A signer that invents origins must evict its own windows, or it could replay the events of others.
-            self._remove(next(iter(max(self._origins_by_signer.values(), key=len))))
+            origins = max(self._origins_by_signer.values(), key=len)
+            self._remove(next(iter(origins)))
 
     def _remove(self, origin: _Origin) -> _Window:
         window = self._windows.pop(origin)
