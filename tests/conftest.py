@@ -185,9 +185,9 @@ def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterato
 
 
 @pytest.fixture
-def node_factory(tmp_path: Path) -> Iterator[NodeFactory]:
-    """Provide a factory that starts individual nodes."""
-    with _managed_node_factory(tmp_path, with_tls=WITH_TLS) as create_node:
+def node_factory(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[NodeFactory]:
+    """Provide a factory that starts individual nodes. They use TLS if the indirect parameter is True."""
+    with _managed_node_factory(tmp_path, with_tls=getattr(request, "param", False) or WITH_TLS) as create_node:
         yield create_node
 
 

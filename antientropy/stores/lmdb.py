@@ -451,6 +451,12 @@ class LmdbRowStore(BaseRowStore[LmdbTransaction, LmdbReader]):
         return self._tombstone_count
 
     @property
+    def transaction_id(self) -> int:
+        """The number of the last committed transaction. A copy of the store keeps the number that it was made at."""
+        with self._keep_open():
+            return int(self._environment.info()["last_txnid"])
+
+    @property
     def stored_bytes(self) -> int:
         """The used size of the data file in bytes, including the free pages within it."""
         with self._keep_open():

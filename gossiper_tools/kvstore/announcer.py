@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 
 from antientropy.errors import StoreError
@@ -10,7 +11,6 @@ from gossiper import ApplicationState, AsyncGossiper, GossipError
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.limits import ANNOUNCE_INTERVAL_SECONDS, CHECKPOINT_INTERVAL_SECONDS
-from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY
 from gossiper_tools.kvstore.replica import LocalReplica
 
 
@@ -22,15 +22,18 @@ class Announcer:
         self._store = store
         self._replica = replica
         self._bootstrap = bootstrap
-        self._published_reasons = ("", "")
-        """The most recently published health reason and bootstrap reason."""
+        self._published_reason = ""
+        self._published_values: Mapping[str, str | None] = {}
 
     async def run(self) -> None:
         """Publish health changes and periodic checkpoints until the task is canceled."""
         now = asyncio.get_running_loop().time
         last_checkpoint_at = now()
         while True:
-            await asyncio.sleep(ANNOUNCE_INTERVAL_SECONDS)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ANNOUNCE_INTERVAL_SECONDS):
+                    await self._bootstrap.changed.wait()
+            self._bootstrap.changed.clear()
             await self.publish_health()
             if self._gossiper.generation > self._bootstrap.generation:
                 # Gossip was disabled and enabled again, so the checkpoint must cover its new generation.
@@ -42,14 +45,14 @@ class Announcer:
 
     async def publish_health(self) -> None:
         """Publish this node's health if it has changed. If gossip is disabled, the next call retries."""
-        bootstrap_reason = self._bootstrap.reason
-        reason = self._replica.disk_error or bootstrap_reason
-        if (reason, bootstrap_reason) != self._published_reasons:
-            with suppress(GossipError):
+        reason, values = self._replica.disk_error or self._bootstrap.reason, self._bootstrap.gossip_values
+        with suppress(GossipError):
+            if reason != self._published_reason:
                 self._gossiper.set_health(serving=not reason, reason=reason)
-                if bootstrap_reason != self._published_reasons[1]:
-                    await self._gossiper.publish({AWAITING_ROWS_KEY: "true" if bootstrap_reason else None})
-                self._published_reasons = (reason, bootstrap_reason)
+                self._published_reason = reason
+            if values != self._published_values:
+                await self._gossiper.publish(values)
+                self._published_values = values
 
     async def publish_checkpoint(self) -> None:
         """Write a checkpoint, and then publish its time together with the node's load.

@@ -1,29 +1,39 @@
-"""Bootstrap: a node that has lost rows fetches them from its peers before it serves reads.
+"""Bootstrap: a node fetches the rows from its peers before it serves reads.
 
-A replica can lose rows that it has acknowledged, for example when its disk is replaced or an old backup is restored. A
-new node that replaces a dead one lacks those rows too. If such a replica were the only one that a read quorum shares
-with a write quorum, the read would miss the write. The replica therefore rejects reads until a repair has restored
-every acknowledged row. It accepts writes throughout.
+A replica can lose rows that it has acknowledged, for example when its disk is replaced or an old backup is restored. If
+such a replica were the only one that a read quorum shares with a write quorum, the read would miss the write. A node
+with an empty disk cannot tell whether it is new or has lost everything, so one rule covers both: **a replica rejects
+reads unless its store proves that it is complete.** It accepts writes throughout.
 
-A node detects missing rows as follows:
+The proof is a checkpoint in the store's metadata: the host ID that owns the rows, and the time up to which they are
+complete. It is written at every start, at every clean shutdown, and once a minute. A store is not complete if:
 
-* The store's metadata contains a checkpoint: the host ID that owns the rows, and the time up to which they are
-  complete. The checkpoint is written at every start, at every clean shutdown, and once a minute.
-* Once the checkpoint is on disk, its time is published through gossip. If the cluster remembers a later time than the
-  one in the store, the rows come from an old backup.
-* While the node is waiting for rows, the checkpoint has no owner, so the bootstrap resumes after a restart.
+* it has no checkpoint, or that of another host ID;
+* the checkpoint has no owner, because the node left the cluster or was stopped while it was waiting for rows;
+* the identity file or the cluster remembers a later time, or the commit marker a later transaction. Either shows that
+  the rows come from a backup.
 
-A newly added node has not acknowledged any writes, so it serves reads immediately. It still fetches its peers' rows.
+A store becomes complete through a repair with enough complete peers, or with every node that any of them knows. The
+second case includes the founding of a cluster by a majority of empty nodes. There is no timeout, because a node that is
+down may hold the only copy of a row. An operator can remove that node.
+
+Two events leave complete replicas with writes that are not on a majority: the removal of nodes, and the merging of
+clusters that were founded separately. The checkpoint therefore also holds the *peak total*, which is the highest number
+of replicas so far, and the *origin*, which identifies the founding. Both are published. While they show such an event,
+coordinators read from more replicas (see ``Placement.overlap``), and each node runs a repair and then resets its own.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
 from antientropy.errors import AntiEntropyError, StoreError
@@ -31,10 +41,17 @@ from antientropy.models import RepairState
 from antientropy.service import RepairService
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
+from gossiper_tools.kvstore.commit_marker import CommitMarker
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Placement
-from gossiper_tools.kvstore.errors import BootstrappingError, StartError
-from gossiper_tools.kvstore.limits import BOOTSTRAP_RETRY_SECONDS_MAX, BOOTSTRAP_TIMEOUT_SECONDS, REASON_LENGTH_MAX
+from gossiper_tools.kvstore.errors import BootstrappingError, KvStoreError, StartError
+from gossiper_tools.kvstore.limits import (
+    BOOTSTRAP_RETRY_SECONDS_MAX,
+    FOUNDING_WAIT_SECONDS,
+    ORIGIN_LENGTH_MAX,
+    REASON_LENGTH_MAX,
+)
+from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY, ORIGIN_KEY, PEAK_TOTAL_KEY
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
@@ -45,9 +62,51 @@ NodeStore = LmdbRowStore | MemoryRowStore
 CHECKPOINT_KEY: Final = "kvstore.bootstrap"
 #: The owner that the checkpoint records while the node is waiting for rows.
 NO_OWNER: Final = "awaited"
-_INITIAL_BACKOFF_SECONDS: Final = 0.2
+_INITIAL_BACKOFF_SECONDS: Final = 0.1
+#: The interval at which a complete replica checks the placement for removals and merges.
+_POLL_SECONDS: Final = 1.0
+_MISSING_ROWS_REASON: Final = "this node is missing rows and is fetching them from its peers"
 #: The longest absence after which a node may rejoin with its rows. Repair never purges a tombstone younger than this.
 _OFFLINE_SECONDS_MAX: Final = 3_600.0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaStatus:
+    """The state of a replica, as it reports it itself. Gossip may be out of date."""
+
+    generation: int
+    is_complete: bool
+    is_empty: bool
+    origin: str
+    members: frozenset[str]
+    """The endpoints of all nodes that may hold rows, as far as the replica knows."""
+
+
+DescribePeer = Callable[[str], Awaitable[ReplicaStatus]]
+
+
+def is_valid_origin(text: str) -> bool:
+    """Return True if ``text`` can be stored in a checkpoint and published as an origin."""
+    return len(text) <= ORIGIN_LENGTH_MAX and re.fullmatch(r"[!-~]+", text) is not None
+
+
+def is_sync_sufficient(placement: Placement, local_endpoint: str, statuses: Mapping[str, ReplicaStatus]) -> bool:
+    """Return True if the nodes in ``statuses``, which include the local one, together hold every acknowledged write."""
+    members = placement.members.union(*(status.members for status in statuses.values()))
+    complete = [status for status in statuses.values() if status.is_complete]
+    placement = replace(
+        placement,
+        replication_factor=max(placement.replication_factor, len(members)),
+        unknown_endpoints=members.difference(placement.endpoints),
+        is_split=placement.is_split or len({status.origin for status in complete}) > 1,
+    )
+    majority, total = placement.majority
+    required = max(majority, placement.overlap)
+    if len(complete) >= (required if statuses[local_endpoint].is_complete else min(required, total - 1)):
+        return True
+    # Nodes that have lost data may have lost their peers too, so they need a complete one to vouch for the list.
+    is_list_reliable = bool(complete) or all(status.is_empty for status in statuses.values())
+    return members <= statuses.keys() and len(statuses) >= (majority if is_list_reliable else total)
 
 
 class Bootstrap:
@@ -56,66 +115,91 @@ class Bootstrap:
     Args:
         store: The node's row store.
         wall_clock: Returns the current time in seconds since the epoch.
+        marker_path: The file of the commit marker, or None to keep none.
     """
 
-    def __init__(self, store: NodeStore, wall_clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, store: NodeStore, wall_clock: Callable[[], float] = time.time, marker_path: Path | None = None
+    ) -> None:
         self._store = store
         self._wall_clock = wall_clock
-        self.reason = ""
+        self._marker = None if marker_path is None else CommitMarker(marker_path)
+        checkpoint = (store.read_metadata(CHECKPOINT_KEY) or b"").decode()
+        self._owner, complete_until, peak_total, self._origin = [*checkpoint.split(" "), "", "", ""][:4]
+        self._peak_total = int(peak_total or 0)
+        self.reason = _MISSING_ROWS_REASON if self._owner in {"", NO_OWNER} else ""
         """The reason why this replica rejects reads, or an empty string if it serves them."""
-        self.complete_until = 0
+        self.complete_until = int(complete_until or 0)
         """The time of the last checkpoint in seconds since the epoch. It is never less than the gossip generation."""
         self.generation = 0
         """The gossip generation that the checkpoint covers."""
-        self._host_id = ""
+        self.changed = asyncio.Event()
+        """An event that is set when ``gossip_values`` changes."""
         self._is_new_node = False
+        self._absent_members: frozenset[str] = frozenset()
+        """The nodes that this one or a peer knows, and that did not reply in the last attempt to fetch rows."""
         self._has_left = False
         self._checkpoint_lock = threading.Lock()
         self._initialized = asyncio.Event()
+        self._completed = asyncio.Event()
         self._log_limiter = LogLimiter()
+
+    @property
+    def gossip_values(self) -> Mapping[str, str | None]:
+        """The values that coordinators need in order to choose replicas. None deletes a value."""
+        return {
+            AWAITING_ROWS_KEY: "true" if self.reason else None,
+            PEAK_TOTAL_KEY: str(self._peak_total),
+            ORIGIN_KEY: None if self.reason else self._origin or None,
+        }
+
+    def describe(self, members: frozenset[str]) -> ReplicaStatus:
+        """Return the status of this replica, which knows the nodes in ``members``."""
+        return ReplicaStatus(self.generation, not self.reason, not self._store.row_count, self._origin, members)
 
     # --- Checkpoints ---
 
-    async def initialize(self, *, host_id: str, generation: int, last_known: int, is_replacement: bool = False) -> None:
+    async def initialize(
+        self,
+        *,
+        host_id: str,
+        generation: int,
+        last_known: int,
+        is_outdated: bool = False,
+        is_sole_replica: bool = False,
+    ) -> None:
         """Determine whether rows are missing, and write the first checkpoint.
 
         Args:
             host_id: The host ID of this node.
             generation: The gossip generation of this start.
             last_known: The latest checkpoint time or generation recorded outside the store, or 0 if there is none.
-            is_replacement: Whether this node is replacing another one.
+            is_outdated: Whether this node is replacing another one, or is rejoining the cluster.
+            is_sole_replica: Whether the cluster consists of this node, so that there is nothing to fetch.
 
         Raises:
             StoreError: The checkpoint cannot be written.
         """
-        self._host_id = host_id
-        owner, complete_until = self._read_checkpoint()
-        if owner:
-            is_missing_rows = owner != host_id or complete_until < last_known
-        else:
-            is_missing_rows = last_known > 0
-            self._is_new_node = not is_missing_rows
-        self.complete_until = max(complete_until, last_known)
-        if is_missing_rows or is_replacement:
-            self.reason = "this node is missing rows and is fetching them from its peers"
+        self._is_new_node = not self._owner and not last_known
+        is_missing_rows = is_outdated or self._owner != host_id or self.complete_until < last_known
+        self.reason = _MISSING_ROWS_REASON if is_missing_rows and not is_sole_replica else ""
+        self._owner = host_id
+        self._origin = self._origin or f"{generation}-{host_id}"
+        self.complete_until = max(self.complete_until, last_known)
         await self.write_checkpoint(generation)
         self._initialized.set()
-
-    def _read_checkpoint(self) -> tuple[str, int]:
-        """Return the checkpoint's owner and time, or ``("", 0)`` if no node has used this store."""
-        owner, _, complete_until = (self._store.read_metadata(CHECKPOINT_KEY) or b"").decode().partition(" ")
-        return owner, int(complete_until or 0)
 
     def check_rejoin(self) -> None:
         """Check that the node can safely rejoin the cluster with its existing rows.
 
         Peers purge tombstones without waiting for a node that has left, so this node could resurrect rows that were
-        deleted in its absence.
+        deleted in its absence. This check only rejects the obvious case early. A node that was running but cut off
+        passes it, and then serves no reads until a repair has compared its last repair with the purges of its peers.
 
         Raises:
             StartError: The node has been offline for longer than the minimum lifetime of a tombstone.
         """
-        offline_seconds = self._wall_clock() - self._read_checkpoint()[1]
+        offline_seconds = self._wall_clock() - self.complete_until
         if self._store.row_count and offline_seconds > _OFFLINE_SECONDS_MAX:
             raise StartError(
                 f"cannot rejoin: this node was last alive {offline_seconds / 3_600:.1f} hours ago and could resurrect "
@@ -123,15 +207,37 @@ class Bootstrap:
                 "it again, and it will fetch the rows from its peers. Otherwise, start it without rejoin"
             )
 
-    async def check_writable(self) -> None:
-        """Check that the store is writable by rewriting the checkpoint unchanged.
+    async def check_store(self) -> None:
+        """Check whether the store is a backup, and that it is writable. Call this before anything else writes to it.
 
         A full disk must abort the start before gossip allocates a generation. Otherwise the next start would mistake
         that generation for a run that acknowledged writes.
+
+        Raises:
+            StoreError: The checkpoint or the commit marker cannot be written.
         """
-        checkpoint = self._store.read_metadata(CHECKPOINT_KEY)
-        if checkpoint is not None:
-            await asyncio.to_thread(self._store.write_metadata, CHECKPOINT_KEY, checkpoint)
+        await asyncio.to_thread(self._check_store)
+
+    def _check_store(self) -> None:
+        if self._owner:
+            if self._marker is not None and self._marker.is_ahead_of(self._transaction_id):
+                self._owner, self.reason = NO_OWNER, _MISSING_ROWS_REASON
+            self._store_checkpoint(self._owner, self.complete_until)
+        if self._marker is not None:
+            self._marker.reset(self._transaction_id)
+
+    def record_commit(self) -> None:
+        """Update the commit marker. Call this from a worker thread, after a commit and before its acknowledgment.
+
+        Raises:
+            StoreError: The commit marker cannot be written.
+        """
+        if self._marker is not None:
+            self._marker.advance(self._transaction_id)
+
+    @property
+    def _transaction_id(self) -> int:
+        return getattr(self._store, "transaction_id", 0)  # A store in memory has no backups.
 
     async def write_checkpoint(self, generation: int = 0) -> None:
         """Write a checkpoint for the current time. It has no owner if rows are missing or the node has left.
@@ -148,9 +254,13 @@ class Bootstrap:
         with self._checkpoint_lock:
             # The time always increases, even if the clock has been set back.
             complete_until = max(self.complete_until + 1, generation, int(self._wall_clock()))
-            owner = NO_OWNER if self.reason or self._has_left else self._host_id
-            self._store.write_metadata(CHECKPOINT_KEY, f"{owner} {complete_until}".encode())
+            owner = NO_OWNER if self.reason or self._has_left else self._owner
+            self._store_checkpoint(owner, complete_until)
             self.generation, self.complete_until = max(self.generation, generation), complete_until
+
+    def _store_checkpoint(self, owner: str, complete_until: int) -> None:
+        checkpoint = f"{owner} {complete_until} {self._peak_total} {self._origin}"
+        self._store.write_metadata(CHECKPOINT_KEY, checkpoint.encode())
 
     async def wait_initialized(self) -> None:
         """Wait until :meth:`initialize` has finished. An earlier write could hide the fact that rows are missing."""
@@ -164,6 +274,10 @@ class Bootstrap:
             BootstrappingError: Some rows have not been fetched yet.
         """
         await self.wait_initialized()
+        if self.reason and self._is_new_node:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FOUNDING_WAIT_SECONDS):
+                    await self._completed.wait()
         if self.reason:
             raise BootstrappingError(self.reason)
 
@@ -180,57 +294,72 @@ class Bootstrap:
         repair_service: RepairService,
         get_placement: Callable[[], Placement],
         local_endpoint: str,
-        *,
-        fill_new_node: bool = True,
+        describe_peer: DescribePeer,
     ) -> None:
-        """Fetch the missing rows from peers, and return when they have arrived.
-
-        The rows are complete after a repair with a set of complete replicas that intersects every majority. A node
-        that is down may hold the only copy of a row, so this waits up to ``BOOTSTRAP_TIMEOUT_SECONDS`` for it.
+        """Fetch the missing rows, and copy rows again after each removal or merge, until the task is canceled.
 
         Args:
             repair_service: The repair service of this node.
             get_placement: Returns the current placement.
             local_endpoint: The endpoint of this node.
-            fill_new_node: Whether to fetch rows for a newly added node too, although it has not lost any.
+            describe_peer: Fetches the status of the replica at an endpoint.
         """
-        if not self.reason and not (self._is_new_node and fill_new_node):
-            return
-        waited_seconds, backoff_seconds = 0.0, _INITIAL_BACKOFF_SECONDS
-        highest_peer_count = 0
-        """The highest peer count so far. A peer that is removed later still counts as discovered."""
+        now = asyncio.get_running_loop().time
+        last_placement, retry_at, backoff_seconds = None, 0.0, _INITIAL_BACKOFF_SECONDS
         while True:
             placement = get_placement()
-            peers = frozenset(placement.endpoints) - {local_endpoint}
-            highest_peer_count = max(highest_peer_count, len(peers))
-            required, total = placement.majority
-            synced_peers = (
-                await self._repair_with_peers(repair_service, peers) if peers & placement.alive else frozenset()
-            )
-            complete_peers = synced_peers - get_placement().awaiting_rows
-            is_synced_with_all = bool(synced_peers) and synced_peers >= peers and highest_peer_count >= total - 1
-            if total == 1 or len(complete_peers) >= min(required, total - 1) or is_synced_with_all:
-                _log.info("startup repair finished; the store has %d rows", self._store.row_count)
-                break
-            if waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS and (synced_peers or not self.reason):
-                if self.reason:
-                    missing_peers = (
-                        ", ".join(sorted(peers - complete_peers)) or "nodes that have not been discovered yet"
+            total = placement.majority[1]
+            if total > self._peak_total:
+                self._peak_total = total
+                await self._save_change()
+            if placement != last_placement:
+                last_placement, retry_at, backoff_seconds = placement, 0.0, _INITIAL_BACKOFF_SECONDS
+            if (self.reason or total < self._peak_total or placement.is_split) and now() >= retry_at:
+                placement = replace(placement, peak_total=max(placement.peak_total, self._peak_total))
+                statuses = await self._sync(repair_service, placement, local_endpoint, describe_peer)
+                if is_sync_sufficient(placement, local_endpoint, statuses):
+                    await self._finish_sync(total, list(statuses.values()))
+                elif backoff_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3 and self._absent_members:
+                    self._report_blocker(
+                        f"waiting for {', '.join(sorted(self._absent_members))}, which may hold the "
+                        "only copy of some; start it, or run `nodetool removenode`"
                     )
-                    _log.warning(
-                        "bootstrap timed out; serving reads, but %s may hold the only copy of some rows", missing_peers
-                    )
-                break
-            if not peers & placement.alive - synced_peers and waited_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3:
-                self._report_blocker(f"waiting for {', '.join(sorted(peers - complete_peers)) or 'the other nodes'}")
-            await asyncio.sleep(backoff_seconds)
-            waited_seconds += backoff_seconds
-            backoff_seconds = min(2 * backoff_seconds, BOOTSTRAP_RETRY_SECONDS_MAX)
-        self.reason = ""
+                retry_at = now() + backoff_seconds
+                backoff_seconds = min(2 * backoff_seconds, BOOTSTRAP_RETRY_SECONDS_MAX)
+            await asyncio.sleep(_INITIAL_BACKOFF_SECONDS if self.reason else _POLL_SECONDS)
+
+    async def _sync(
+        self, repair_service: RepairService, placement: Placement, local_endpoint: str, describe_peer: DescribePeer
+    ) -> dict[str, ReplicaStatus]:
+        """Exchange rows with the live peers. Return the earlier status of each node that is now in sync."""
+        local = {local_endpoint: self.describe(placement.members)}
+        peers = frozenset(placement.endpoints) - {local_endpoint}
+        before = await _describe_peers(peers & placement.alive, local_endpoint, describe_peer)
+        members = placement.members.union(*(status.members for status in before.values()))
+        self._absent_members = members.difference(local, before)
+        if all(status.is_empty for status in (local | before).values()):
+            return local | before
+        if not before or not is_sync_sufficient(placement, local_endpoint, local | before):
+            return local
+        synced_peers = await self._repair_with_peers(repair_service, peers)
+        # A peer that has restarted in the meantime may have taken part with other rows than it had described.
+        after = await _describe_peers(synced_peers & before.keys(), local_endpoint, describe_peer)
+        return local | {peer: before[peer] for peer in after if after[peer].generation == before[peer].generation}
+
+    async def _finish_sync(self, total: int, statuses: list[ReplicaStatus]) -> None:
+        if self.reason:
+            _log.info("startup repair finished; the store has %d rows", self._store.row_count)
+        sources = [status for status in statuses if status.is_complete] or statuses
+        self.reason, self._peak_total, self._origin = "", total, min(status.origin for status in sources)
+        self._completed.set()
+        await self._save_change()
+
+    async def _save_change(self) -> None:
+        self.changed.set()
         try:
             await self.write_checkpoint()
         except StoreError as error:
-            _log.warning("cannot write the checkpoint, so the next start will fetch the rows again: %s", error)
+            _log.warning("cannot write the checkpoint, so the next start may fetch the rows again: %s", error)
 
     async def _repair_with_peers(self, repair_service: RepairService, peers: frozenset[str]) -> frozenset[str]:
         """Run a repair of the whole keyspace, and return the peers that are now in sync with this node."""
@@ -254,3 +383,19 @@ class Bootstrap:
         if self.reason:
             self.reason = f"this node is missing rows: {reason}"[:REASON_LENGTH_MAX]
             self._log_limiter.log(_log, logging.WARNING, reason, "%s", self.reason)
+
+
+async def _describe_peers(
+    peers: Iterable[str], local_endpoint: str, describe_peer: DescribePeer
+) -> dict[str, ReplicaStatus]:
+    """Return the status of each peer that replies and knows this node. The others do not send it their writes yet."""
+    statuses: dict[str, ReplicaStatus] = {}
+
+    async def describe(peer: str) -> None:
+        with suppress(KvStoreError):
+            status = await describe_peer(peer)
+            if local_endpoint in status.members:
+                statuses[peer] = status
+
+    await asyncio.gather(*map(describe, sorted(peers)))
+    return statuses

@@ -114,7 +114,28 @@ class Placement:
     alive: frozenset[str]
     replication_factor: int
     awaiting_rows: frozenset[str] = frozenset()
-    """The replicas that have lost rows and are still bootstrapping."""
+    """The replicas that are new or have lost rows, and are still bootstrapping."""
+    unknown_endpoints: frozenset[str] = frozenset()
+    """The members that are known only from a previous run. They may be replicas."""
+    peak_total: int = 0
+    """The highest number of replicas since the rows were last copied to a majority."""
+    is_split: bool = False
+    """Whether the replicas descend from separately founded clusters, and have not exchanged their rows yet."""
+
+    @property
+    def members(self) -> frozenset[str]:
+        """The endpoints of all nodes that may hold rows."""
+        return self.unknown_endpoints.union(self.endpoints)
+
+    @property
+    def overlap(self) -> int:
+        """The number of complete replicas among which at least one has each acknowledged write.
+
+        After nodes were removed, a write may be left on fewer than a majority of the remaining replicas.
+        """
+        required, total = self.majority
+        former_overlap = len(self.members) if self.is_split else min((self.peak_total + 1) // 2, len(self.members))
+        return max(total - required + 1, former_overlap)
 
     @property
     def majority(self) -> tuple[int, int]:
@@ -138,11 +159,17 @@ class Placement:
 
         Bootstrapping replicas are skipped if the remaining ones intersect every majority. For example, with two
         replicas both must acknowledge a write, so one is enough for a read.
-        """
+
+        Raises:
+            NotEnoughReplicasError: Too few replicas are alive to be sure that one has each acknowledged write.
+        """  # noqa: DOC501 - ruff mistakes the factory method for an exception
         live_replicas = self.select_write_replicas()
-        required, total = self.majority
+        (majority, total), overlap = self.majority, self.overlap
+        required = max(majority, overlap)
+        if len(live_replicas) < required:
+            raise NotEnoughReplicasError.from_counts(required, total, len(live_replicas))
         complete_replicas = [endpoint for endpoint in live_replicas if endpoint not in self.awaiting_rows]
-        if len(complete_replicas) < total - required + 1:
+        if len(complete_replicas) < overlap:
             return live_replicas, required
         return complete_replicas, min(required, len(complete_replicas))
 
@@ -322,13 +349,9 @@ class Coordinator:
                 current = newest.get(key)
                 if current is None or (row != current and row.wins_over(current)):
                     newest[key] = row
+        # This includes a tombstone whose key the other replicas lack, because one that was not asked may have a value.
         divergent_rows = [row for key, row in newest.items() if any(response.get(key) != row for response in responses)]
-        for row in divergent_rows:
-            if row.deleted and all(response.get(row.key, row) == row for response in responses):
-                # Either some replicas have purged the tombstone, or the delete failed. In both cases no row exists.
-                del newest[row.key]
-        rows_to_repair = [row for row in divergent_rows if row.key in newest]
-        if rows_to_repair:
+        for rows_to_repair in _split_into_calls(divergent_rows):
             try:
                 await self._replicate(placement, rows_to_repair, deadline, is_read_repair=True)
             except TimeoutError as error:
@@ -420,7 +443,7 @@ class Coordinator:
                 endpoint = spare_endpoints.popleft()
                 calls[self._start_call(endpoint, call, is_write=broadcast)] = endpoint
             if len(calls) + len(responses) < required:
-                raise _combine_errors(failures, *self._get_placement().majority)
+                raise _combine_errors(failures, required, self._get_placement().majority[1])
             remaining_seconds = deadline - loop.time()
             wait_seconds = min(remaining_seconds, SPECULATIVE_RETRY_SECONDS) if spare_endpoints else remaining_seconds
             done, _ = await asyncio.wait(calls, timeout=max(0.0, wait_seconds), return_when=asyncio.FIRST_COMPLETED)
@@ -466,6 +489,20 @@ class Coordinator:
         self._calls.discard(call)
         if not call.cancelled() and not isinstance(error := call.exception(), KvStoreError | None):
             _log.error("a call to a replica failed unexpectedly", exc_info=error)
+
+
+def _split_into_calls(rows: Iterable[Row]) -> list[list[Row]]:
+    """Split rows into lists that each fit into one call. The pages of several replicas together may not."""
+    calls: list[list[Row]] = []
+    free_bytes = 0
+    for row in rows:
+        size_bytes = len(row.key) + len(row.value) + ROW_COST_BYTES
+        if size_bytes > free_bytes:
+            calls.append([])
+            free_bytes = MUTATIONS_BYTES_MAX
+        calls[-1].append(row)
+        free_bytes -= size_bytes
+    return calls
 
 
 def _scan_position(key: bytes) -> tuple[int, bytes]:

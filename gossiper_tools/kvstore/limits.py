@@ -59,9 +59,10 @@ ANNOUNCE_INTERVAL_SECONDS: Final = 1.0
 #: The default time between repairs of a range. Checking replicas that are in sync costs two small round trips,
 #: so repairs can run hourly, and a node soon catches up on missed writes.
 REPAIR_PERIOD_SECONDS: Final = 3_600.0
-#: The time that a bootstrapping node waits for replicas that are down, which may hold the only copies of some rows.
-#: After that it settles for the live replicas, so that a three-node cluster recovers even if one node never returns.
-BOOTSTRAP_TIMEOUT_SECONDS: Final = 300.0
+#: The time that a new node holds a read before it rejects it. Founding a cluster takes less, and a write may take 2 s.
+FOUNDING_WAIT_SECONDS: Final = 1.5
+#: The maximum length of a replica's origin, which is a generation and a host ID.
+ORIGIN_LENGTH_MAX: Final = 64
 #: The maximum delay between two attempts to fetch the missing rows.
 BOOTSTRAP_RETRY_SECONDS_MAX: Final = 30.0
 #: The minimum repair period. With a shorter one, repairs would simply run back to back.

@@ -7,13 +7,14 @@ it permanently leaves the cluster. A member that is down or stopped is still a r
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.membership import ReplicatedRange
 from gossiper import ApplicationState, AsyncGossiper, EndpointView, Status
+from gossiper.core.application_states import parse_replaces
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.coordinator import Placement
 
@@ -24,6 +25,10 @@ _DEPARTED_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.L
 _ROW_FORMAT: Final = "kv(key bytes primary key, value bytes) version=hlc:48+16 digest=xxh3_128 format=1"
 AWAITING_ROWS_KEY: Final = "kvstore.awaiting-rows"
 """The gossip key that a node publishes while it is missing rows (see :mod:`gossiper_tools.kvstore.bootstrap`)."""
+PEAK_TOTAL_KEY: Final = "kvstore.peak-total"
+"""The gossip key for the highest number of replicas that a node has seen since it last copied the rows."""
+ORIGIN_KEY: Final = "kvstore.origin"
+"""The gossip key that identifies the founding of the cluster from which a node's rows descend."""
 #: The maximum number of digits in a published timestamp, which is enough until the year 33658.
 _TIMESTAMP_DIGITS_MAX: Final = 12
 SCHEMA_VERSION: Final = str(uuid.uuid5(uuid.UUID("8f6b2f0e-9c6e-5d1b-9a55-0f6d1b0c7a31"), _ROW_FORMAT))
@@ -47,9 +52,22 @@ def list_replica_endpoints(members: Iterable[EndpointView]) -> tuple[str, ...]:
     return tuple(sorted(member.endpoint for member in members_by_identity.values()))
 
 
-def _has_unknown_state(member: EndpointView) -> bool:
-    """Return True if a member is known only from a previous run and its state has not been received yet."""
-    return member.confirmed and not member.states_version and member.status not in _DEPARTED_STATUSES
+def _find_unknown_endpoints(members: Sequence[EndpointView]) -> frozenset[str]:
+    """Return the members that are known only from a previous run or from the join, and whose state has not arrived.
+
+    The state of a member that has moved or was replaced never arrives, so such a member is not included.
+    """
+    unknown = [member for member in members if member.confirmed and not member.states_version]
+    if not unknown:
+        return frozenset()
+    known = [member for member in members if member.confirmed and member.states_version]
+    host_ids = {member.host_id for member in known if member.host_id}
+    host_ids.update(node.host_id for member in known for node in parse_replaces(member.get(ApplicationState.REPLACES)))
+    return frozenset(
+        member.endpoint
+        for member in unknown
+        if member.status not in _DEPARTED_STATUSES and member.host_id not in host_ids
+    )
 
 
 def token_for_host(host_id: str) -> int:
@@ -59,8 +77,11 @@ def token_for_host(host_id: str) -> int:
 
 def parse_complete_until(values: Mapping[str, str]) -> int:
     """Return the checkpoint time in a node's gossip values, or 0 if it is missing or invalid."""
-    published_value = values.get(ROWS_COMPLETE_UNTIL_KEY, "")
-    return int(published_value) if published_value.isdecimal() and len(published_value) <= _TIMESTAMP_DIGITS_MAX else 0
+    return _parse_number(values.get(ROWS_COMPLETE_UNTIL_KEY, ""))
+
+
+def _parse_number(text: str) -> int:
+    return int(text) if text.isdecimal() and len(text) <= _TIMESTAMP_DIGITS_MAX else 0
 
 
 def compute_primary_ranges(
@@ -127,8 +148,7 @@ class ClusterMembership:
         replicas = list_replica_endpoints(members)
         if self.local_endpoint not in replicas:
             return ()
-        has_unknown_members = any(map(_has_unknown_state, members))
-        complete = len(replicas) >= self._replication_factor and not has_unknown_members
+        complete = len(replicas) >= self._replication_factor and not _find_unknown_endpoints(members)
         tokens = (
             (token_for_host(member.host_id or member.endpoint), member.endpoint)
             for member in members
@@ -157,8 +177,19 @@ class ClusterMembership:
         alive = {member.endpoint for member in members if member.alive and not self.cut_off} | {gossiper.endpoint}
         replicas = list_replica_endpoints(members)
         # After a full cluster restart, members whose state is still unknown count toward the size of the majority.
-        unknown_count = sum(map(_has_unknown_state, members))
-        awaiting_rows = frozenset(member.endpoint for member in members if member.get(AWAITING_ROWS_KEY) is not None)
+        unknown_endpoints = _find_unknown_endpoints(members)
+        views = [member for member in members if member.endpoint in replicas]
+        awaiting_rows = frozenset(view.endpoint for view in views if view.get(AWAITING_ROWS_KEY) is not None)
+        origins = {view.get(ORIGIN_KEY) for view in views if view.endpoint not in awaiting_rows} - {None}
         return Placement(
-            replicas, frozenset(alive), max(self._replication_factor, len(replicas) + unknown_count), awaiting_rows
+            replicas,
+            frozenset(alive),
+            max(self._replication_factor, len(replicas) + len(unknown_endpoints)),
+            awaiting_rows,
+            unknown_endpoints,
+            # A node that is down cannot lower its value, and every majority has a live node that saw the same peak.
+            peak_total=max(
+                (_parse_number(view.get(PEAK_TOTAL_KEY) or "") for view in views if view.endpoint in alive), default=0
+            ),
+            is_split=len(origins) > 1,
         )

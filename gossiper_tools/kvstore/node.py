@@ -38,6 +38,7 @@ from gossiper.core.endpoints import canonical_endpoint, format_endpoint, is_port
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
+from gossiper_tools.kvstore.commit_marker import MARKER_NAME
 from gossiper_tools.kvstore.config import KEYSPACE, ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
 from gossiper_tools.kvstore.environment import Environment
@@ -163,17 +164,18 @@ class KvStoreNode:
         # Open the store and the local replica.
         store = self.store = await self._open_store()
         on_locked()
-        bootstrap = self._bootstrap = Bootstrap(store, self._environment.wall_clock)
+        bootstrap = self._bootstrap = Bootstrap(store, self._environment.wall_clock, config.data_dir / MARKER_NAME)
         if config.rejoin:
             bootstrap.check_rejoin()
-        await bootstrap.check_writable()
+        await bootstrap.check_store()
         replica = LocalReplica(store, bootstrap)
         self._exit_stack.push_async_callback(replica.close)
 
         # Start gossip, repair and the listeners for operators.
         transport = self._environment.create_replica_transport(config)
         self._exit_stack.push_async_callback(transport.close)
-        replica_node = self._create_replica_node(replica, partial(self._prepare_serving, bootstrap, replica, transport))
+        on_joined = partial(self._prepare_serving, bootstrap, replica, transport)
+        replica_node = self._create_replica_node(replica, bootstrap, on_joined)
         self._exit_stack.push_async_callback(replica_node.stop)
         gossiper, repair = self.gossiper, self.repair = replica_node.gossiper, replica_node.repair_service
         try:
@@ -192,8 +194,12 @@ class KvStoreNode:
         announcer = self._announcer = Announcer(gossiper, store, replica, bootstrap)
         await announcer.publish_health()
         await self._announce_start(gossiper, bootstrap)
-        fill_new_node = config.repair_period_seconds > 0
-        fetch_rows = bootstrap.run(repair, self.membership.placement, gossiper.endpoint, fill_new_node=fill_new_node)
+        fetch_rows = bootstrap.run(
+            repair,
+            self.membership.placement,
+            gossiper.endpoint,
+            lambda peer: RemoteReplica(peer, transport, config).describe(),
+        )
         self._background_tasks += [
             asyncio.create_task(fetch_rows, name="kvstore-bootstrap"),
             asyncio.create_task(announcer.run(), name="kvstore-announcer"),
@@ -214,14 +220,20 @@ class KvStoreNode:
         self._exit_stack.callback(store.close)
         return store
 
-    def _create_replica_node(self, replica: LocalReplica, on_joined: Callable[[], Awaitable[None]]) -> ReplicaNode:
+    def _create_replica_node(
+        self, replica: LocalReplica, bootstrap: Bootstrap, on_joined: Callable[[], Awaitable[None]]
+    ) -> ReplicaNode:
         config, admin = self.config, self.config.listen_admin
         states = {
             ApplicationState.SCHEMA.value: SCHEMA_VERSION,
             ApplicationState.LOAD.value: str(float(self.store.stored_bytes)),
             ApplicationState.RPC_READY.value: "false",
+            # A peer must never count this node without these values.
+            **{key: value for key, value in bootstrap.gossip_values.items() if value is not None},
         }
-        self._replica_service = ReplicaService(cluster_name=config.cluster_name, replica=replica)
+        self._replica_service = ReplicaService(
+            cluster_name=config.cluster_name, replica=replica, get_members=lambda: self.membership.placement().members
+        )
         return self._environment.create_replica_node(
             self._environment.create_gossiper(config.gossip_config(metadata=states), self._replica_service),
             self.store,
@@ -264,7 +276,9 @@ class KvStoreNode:
             host_id=gossiper.host_id,
             generation=gossiper.generation,
             last_known=max(gossiper.previous_generation, parse_complete_until(gossiper.previous_values)),
-            is_replacement=gossiper.previous_generation == gossiper.generation,
+            # The peers of a node that rejoins have accepted writes and purged tombstones without it.
+            is_outdated=self.config.rejoin or gossiper.previous_generation == gossiper.generation,
+            is_sole_replica=self.config.replication_factor == len(gossiper.members()) == 1,
         )
 
     async def _serve_clients(self) -> str:
@@ -359,7 +373,7 @@ class KvStoreNode:
         """Check that the remaining nodes can still accept writes if this node leaves.
 
         Raises:
-            LifecycleError: Too few of the other nodes are alive.
+            LifecycleError: Too few of the other nodes are alive and have their rows.
         """
         placement = self.membership.placement()
         other_replicas = frozenset(placement.endpoints) - {self.gossiper.endpoint}
@@ -371,6 +385,15 @@ class KvStoreNode:
             raise LifecycleError(
                 f"cannot leave: without this node, writes would need {required} of {total} replicas, "
                 f"{alive_count} alive; add or start a node first, or use --force to leave anyway"
+            )
+        if (
+            placement.awaiting_rows & other_replicas
+            or placement.peak_total > placement.majority[1]
+            or placement.is_split
+        ):
+            raise LifecycleError(
+                "cannot leave: the other nodes are still copying rows after a change of membership, and this node may "
+                "hold the only copy of some; try again when they have finished, or use --force to leave anyway"
             )
 
     def check_remove(self) -> None:

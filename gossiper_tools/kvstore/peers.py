@@ -11,8 +11,9 @@ import grpc
 from google.protobuf.message import Message
 
 from antientropy.core.rows import Row
+from gossiper_tools.kvstore.bootstrap import ReplicaStatus, is_valid_origin
 from gossiper_tools.kvstore.config import KvStoreConfig
-from gossiper_tools.kvstore.coordinator import Page, Replica
+from gossiper_tools.kvstore.coordinator import Page
 from gossiper_tools.kvstore.errors import InvalidRequestError, KvStoreError, OverloadedError, WrongClusterError
 from gossiper_tools.kvstore.limits import PAGE_ROWS_MAX, REPLICA_BYTES_IN_FLIGHT_MAX
 from gossiper_tools.kvstore.replica import LocalReplica
@@ -89,6 +90,15 @@ class RemoteReplica:
         reply: pb.ScanRowsResponse = await self._call("ScanRows", request)
         return Page(rows_from_pb(reply.rows), reply.next_after_key or None)
 
+    async def describe(self) -> ReplicaStatus:
+        """Fetch the status of the other node's replica."""
+        request = pb.DescribeReplicaRequest(cluster_name=self._cluster_name)
+        reply: pb.DescribeReplicaResponse = await self._call("DescribeReplica", request)
+        if not is_valid_origin(reply.origin):
+            raise InvalidRequestError("invalid response: the origin of the replica is malformed")
+        members = frozenset(reply.members)
+        return ReplicaStatus(reply.generation, reply.is_complete, reply.is_empty, reply.origin, members)
+
     async def _call(self, method: str, request: Message) -> Any:
         return await self._transport.call(self.endpoint, method, request, self._config.read_timeout_seconds)
 
@@ -117,11 +127,15 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
     Args:
         cluster_name: The name of this cluster. Requests with a different name are rejected.
         replica: The local replica.
+        get_members: Returns the endpoints of all nodes that may hold rows.
     """
 
-    def __init__(self, *, cluster_name: str, replica: LocalReplica) -> None:
+    def __init__(
+        self, *, cluster_name: str, replica: LocalReplica, get_members: Callable[[], frozenset[str]] = frozenset
+    ) -> None:
         self._cluster_name = cluster_name
-        self._replica: Replica = replica
+        self._replica = replica
+        self._get_members = get_members
         self.cut_off = False
         """Whether to block all calls. The local cluster uses this to simulate a network partition."""
 
@@ -155,6 +169,18 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
         """Store the rows that are newer than the local ones."""
         await self._replica.apply_rows(rows_from_pb(request.rows), is_read_repair=request.is_read_repair)
         return pb.ApplyRowsResponse()
+
+    @_rpc_handler
+    async def DescribeReplica(self, _request: pb.DescribeReplicaRequest) -> pb.DescribeReplicaResponse:  # noqa: N802 - generated name
+        """Return what a peer must know before it relies on this replica's rows."""
+        status = await self._replica.describe(self._get_members)
+        return pb.DescribeReplicaResponse(
+            generation=status.generation,
+            is_complete=status.is_complete,
+            is_empty=status.is_empty,
+            origin=status.origin,
+            members=sorted(status.members),
+        )
 
     @_rpc_handler
     async def ScanRows(self, request: pb.ScanRowsRequest) -> pb.ScanRowsResponse:  # noqa: N802 - generated name

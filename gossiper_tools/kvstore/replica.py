@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Final
 
 from antientropy.core.rows import Row
-from antientropy.core.tombstones import is_below
+from antientropy.core.tombstones import is_below, is_row_expired
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreError
 from antientropy.stores.base import EnforcedWatermarks
 from gossiper_tools.kvstore.batches import Batcher
-from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
+from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.coordinator import Page
 from gossiper_tools.kvstore.errors import KvStoreError, StoppingError, StorageError, TooOldError
 from gossiper_tools.kvstore.limits import (
@@ -83,6 +83,11 @@ class LocalReplica:
         self._is_closed = True
         await self._commit_batcher.close()
         self._commit_thread.shutdown()
+
+    async def describe(self, get_members: Callable[[], frozenset[str]]) -> ReplicaStatus:
+        """Return the status of this replica. ``get_members`` is called once the node has joined the cluster."""
+        await self._bootstrap.wait_initialized()
+        return self._bootstrap.describe(get_members())
 
     # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
@@ -164,15 +169,21 @@ class LocalReplica:
         """Store the rows of a read repair.
 
         Like rows streamed by a repair, they may predate the last repair, so the write fence does not apply to them.
+        A tombstone that this replica may have purged is skipped: no replica has a row left for it to delete.
 
         Raises:
             TooOldError: A row is below the purge watermark, so it could resurrect deleted data.
         """
         with _translate_store_errors("write failed"):
             purge_watermarks = EnforcedWatermarks(self._store.read_metadata).purge_watermarks.tolist()
+            rows = [row for row in rows if not is_row_expired(row, purge_watermarks)]
             if any(is_below(row.token, row.version, purge_watermarks) for row in rows):
                 raise TooOldError(_TOO_OLD_MESSAGE)
-            await asyncio.to_thread(self._store.apply, rows, from_repair=True)
+            await asyncio.to_thread(self._apply_from_repair, rows)
+
+    def _apply_from_repair(self, rows: Sequence[Row]) -> None:
+        self._store.apply(rows, from_repair=True)
+        self._bootstrap.record_commit()
 
     async def _commit(self, writes: list[Sequence[Row]]) -> Sequence[KvStoreError | None]:
         """Commit a batch of writes, and return an error or None for each."""
@@ -212,6 +223,7 @@ class LocalReplica:
         """Apply rows, and return True if the store rejected any of them."""
         rejected_before = self._store.rows_rejected
         self._store.apply(rows)
+        self._bootstrap.record_commit()
         return self._store.rows_rejected > rejected_before
 
     @property

@@ -23,7 +23,7 @@ from tests.simulation.run import run_seed
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
 @click.option("--sharded", is_flag=True, help="Simulate a sharded cluster whose nodes join, leave and lose stores.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
-@click.option("--tls", is_flag=True, help="Make members sign what they publish. Has no effect with --store.")
+@click.option("--tls", is_flag=True, help="Make members sign what they publish.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
 @click.option(
     "--seconds",

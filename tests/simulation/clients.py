@@ -9,6 +9,7 @@ from random import Random
 from typing import Final
 
 from antientropy.core.modes import RepairMode, Strategy
+from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
 from antientropy.models import RepairOptions, RepairState, RepairUpdate
@@ -30,6 +31,10 @@ _REPAIR_PAUSE_SECONDS: Final = 5.0
 _PURGE_ATTEMPTS_MAX: Final = 8
 #: The time allowed after each of those repairs for the nodes to purge their tombstones.
 _PURGE_WAIT_SECONDS: Final = 5.0
+#: The rate of deletions that reach one replica only, in the seeds that have them.
+_FAILED_DELETIONS_PER_SECOND: Final = 0.5
+#: The time after the fault phase within which every node must have fetched its missing rows.
+_BOOTSTRAP_SECONDS_MAX: Final = 180
 
 
 Action = Callable[[StoreMachine, Random], Coroutine[None, None, None]]
@@ -61,11 +66,14 @@ class Clients:
     async def run(self, seconds: float) -> None:
         """Issue reads, writes and repairs at random times for the given number of ``seconds``."""
         swarm = self._world.swarm
+        # Their scans repair all rows, which would hide other bugs if every seed had them.
+        deletion_rate = self._world.create_rng("failed deletions").choice([0.0, _FAILED_DELETIONS_PER_SECOND])
         async with asyncio.TaskGroup() as group:
             group.create_task(
                 self._run_at_rate(self._run_operations, swarm.operations_per_second, seconds), name="clients"
             )
             group.create_task(self._run_at_rate(self._repair, swarm.repairs_per_second, seconds), name="repairs")
+            group.create_task(self._run_at_rate(self._delete_on_one_replica, deletion_rate, seconds), name="deletions")
 
     async def _run_at_rate(self, action: Action, rate: float, seconds: float) -> None:
         rng = self._world.create_rng(action.__name__)  # renaming an action changes the run that every seed produces
@@ -86,13 +94,43 @@ class Clients:
         while rng.random() < 0.7:
             await self._request(rng.choice(self._machines), key, rng)
 
-    async def _request(self, machine: StoreMachine, key: bytes, rng: Random) -> None:
-        kind = "read"
+    async def put_on_bare_majority(self, machine: StoreMachine, rng: Random) -> tuple[bytes, list[StoreMachine]]:
+        """Put a new key on ``machine`` and on as few others as possible. Return it, and the machines that lack it."""
+        key = b"uneven%d" % rng.getrandbits(32)
+        others = [other for other in self._machines if other is not machine]
+        lagging = rng.sample(others, len(others) // 2)
+        machine.withheld_keys[key] = {other.endpoint for other in lagging}
+        await self._request(machine, key, rng, "put")
+        del machine.withheld_keys[key]
+        return key, lagging
+
+    async def read_through(self, machines: list[StoreMachine], key: bytes, rng: Random) -> None:
+        """Read ``key`` through each of ``machines`` in turn, alone or as a part of a scan."""
+        for machine in machines:
+            await self._request(machine, key, rng, rng.choice(["read", "read", "scan"]))
+
+    async def _delete_on_one_replica(self, machine: StoreMachine, rng: Random) -> None:
+        """Let the deletion of a key that some replicas lack fail, and read it, starting with those replicas."""
+        key, lagging = await self.put_on_bare_majority(machine, rng)
+        machine.withheld_keys[key] = {other.endpoint for other in self._machines}
+        await self._request(machine, key, rng, "delete")
+        del machine.withheld_keys[key]
+        await self.read_through([*lagging, *rng.sample(self._machines, len(self._machines))], key, rng)
+
+    async def _request(self, machine: StoreMachine, key: bytes, rng: Random, kind: str = "") -> None:
+        swarm = self._world.swarm
+        (kind,) = [kind] if kind else rng.choices(["read", "batch", "write"], [30, 5, 65])
         try:
-            if rng.random() < 0.3:
+            if kind == "read":
                 await self.read(machine, key)
+            elif kind == "scan":
+                await self._scan(machine)
+            elif kind == "batch":
+                keys = [key, *(b"key%d" % rng.randrange(swarm.keys) for _ in range(2))]
+                await self._write(machine, keys, rng, swarm.delete_fraction)
             else:
-                kind = await self._write(machine, key, rng)
+                delete_fraction = {"put": 0.0, "delete": 1.0}.get(kind, swarm.delete_fraction)
+                kind = await self._write(machine, [key], rng, delete_fraction)
         except (KvStoreError, KilledError) as error:
             self._world.counts["client failed"] += 1
             self._world.log(f"{key!r} at {machine.endpoint}: {type(error).__name__}")
@@ -105,16 +143,30 @@ class Clients:
         expected = self._rows.get_expected_ranks(key)
         row = await process.run(node.coordinator.read(key, Consistency.QUORUM))
         self._rows.check_read(key, row, expected, f"read at {machine.endpoint}")
-        self._rows.record_read(row)
+        self._rows.record_read(key, row, expected)
 
-    async def _write(self, machine: StoreMachine, key: bytes, rng: Random) -> str:
+    async def _scan(self, machine: StoreMachine) -> None:
+        """Scan all rows at quorum, and check the result like a read of every key."""
         node, process = _get_running_node(machine)
-        mutation = self._rows.generate_mutation(key, rng, self._world.swarm.delete_fraction)
-        expected = self._rows.get_expected_ranks(key)
-        version = await process.run(node.coordinator.write([mutation]))
-        self._rows.record_acknowledged(mutation, version, expected)
-        kind = "delete" if mutation.deleted else "put"
-        self._world.log(f"{kind} {key!r} at {machine.endpoint}: version {version}")
+        expected_ranks = {key: self._rows.get_expected_ranks(key) for key in self._rows.keys}
+
+        async def scan() -> dict[bytes, Row]:
+            return {row.key: row async for rows in node.coordinator.scan() for row in rows}
+
+        rows = await process.run(scan())
+        for key, expected in expected_ranks.items():
+            self._rows.check_read(key, rows.get(key), expected, f"scan at {machine.endpoint}")
+            self._rows.record_read(key, rows.get(key), expected)
+
+    async def _write(self, machine: StoreMachine, keys: list[bytes], rng: Random, delete_fraction: float) -> str:
+        node, process = _get_running_node(machine)
+        mutations = [self._rows.generate_mutation(key, rng, delete_fraction) for key in keys]
+        expected = {key: self._rows.get_expected_ranks(key) for key in keys}
+        first_version = await process.run(node.coordinator.write(mutations))
+        for version, mutation in enumerate(mutations, first_version):
+            self._rows.record_acknowledged(mutation, version, expected[mutation.key])
+            kind = "delete" if mutation.deleted else "put"
+            self._world.log(f"{kind} {mutation.key!r} at {machine.endpoint}: version {version}")
         return kind
 
     # -- repairs -----------------------------------------------------------------------------------------------------
@@ -173,6 +225,7 @@ class Clients:
             Violation: If any of these checks fails.
         """
         rng = self._world.create_rng("end")
+        await self._wait_for_bootstraps()
         for key in self._rows.keys:
             await self.read(self._machines[0], key)
         # A repair only covers writes that are older than the propagation delay.
@@ -202,6 +255,14 @@ class Clients:
                     key, content.get(key), self._rows.get_expected_ranks(key), f"final state of {machine.endpoint}"
                 )
         self._world.log(f"end: {sorted((key, row.version) for key, row in contents[0].items())}")
+
+    async def _wait_for_bootstraps(self) -> None:
+        for _ in range(_BOOTSTRAP_SECONDS_MAX):
+            waiting = [machine.endpoint for machine in self._machines if not machine.has_all_rows]
+            if not waiting:
+                return
+            await asyncio.sleep(1.0)
+        raise Violation("bootstrap_stuck", f"{', '.join(waiting)} still rejects reads although all nodes are alive")
 
     async def _repair_all_ranges(self, machine: StoreMachine) -> RepairUpdate:
         outcome = "not started"

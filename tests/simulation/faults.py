@@ -39,6 +39,8 @@ BURST_SIZE: Final = 20
 _IDLE_SECONDS: Final = 5.0
 #: The number of live members that ``check_live_members_are_not_replaced`` tries to replace.
 _REPLACEMENT_ATTEMPTS: Final = 4
+#: The number of tenths of a second for which ``wipe`` waits until the other nodes count the wiped one as alive.
+_WIPE_WAIT_STEPS: Final = 100
 
 
 async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault] | None = None) -> None:
@@ -113,7 +115,7 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
             # The machine may have been given a new host id with which it never started, so go by its address.
             views = [(gossiper, gossiper.member(machine.endpoint)) for gossiper in gossipers]
             leftovers = [(gossiper, view) for gossiper, view in views if view and view.status not in GONE_STATUSES]
-            leftovers = [(gossiper, view) for gossiper, view in leftovers if view.states_version and view.host_id]
+            leftovers = [(gossiper, view) for gossiper, view in leftovers if view.host_id]
             if len(gossipers) == len(core) and not leftovers:
                 break
             for gossiper, view in leftovers[:1]:
@@ -469,7 +471,11 @@ async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> 
         await machine.start()
     world.network.cut_off([machine.endpoint], others, "both", heal=True)
     await world.revive(machine)
-    await world.hold_fault(rng.uniform(0.0, 4.0))
+    for _ in range(_WIPE_WAIT_STEPS):
+        if all(other.member is not None and other.member.is_alive(machine.endpoint) for other in lagging):
+            break
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(rng.choice([0.0, 1.0]))
     await clients.read_through([*lagging, machine], key, rng)
 
 

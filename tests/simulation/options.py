@@ -44,7 +44,7 @@ class Options:
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
     tls: bool = False
-    """Whether members have certificates and sign their states. Ignored if ``store`` is set."""
+    """Whether members have certificates and sign their states."""
     nodes: int | None = None
     """The initial number of nodes, or None to derive it from the seed."""
     seconds: float = SECONDS
@@ -97,6 +97,8 @@ STORE_RATES: Final[Mapping[str, Rate]] = {
     "replace": Rate(0.4, 0.02, 0.1),
     "replace_alive": Rate(0.3, 0.02, 0.1),
     "half_writes": Rate(0.4, 0.03, 0.15),
+    "wipe": Rate(0.5, 0.03, 0.15),
+    "join": Rate(0.25, 0.03, 0.3),
 }
 LEADER_RATES: Final[Mapping[str, Rate]] = {
     "join": Rate(0.4, 0.01, 0.1),

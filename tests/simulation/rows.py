@@ -5,6 +5,7 @@ Rows are ordered by (version, digest), and the last write wins. For each key, in
 
 * A write wins over every row that was acknowledged or read before the write started.
 * A quorum read is at least as new as every row that was acknowledged or read before it started. So is the final state.
+* A read that finds nothing where there was a value has seen a deletion, so the value must not be read again.
 * A deleted row is resurrected if such a read, or the final state, has a value older than an acknowledged deletion.
 * A replica never replaces its row with an older one, even after it has purged a tombstone.
 * A row that was never written, or whose value differs from the one written, is corrupt.
@@ -48,6 +49,8 @@ class KeyHistory:
     """The highest rank that was acknowledged or read."""
     acknowledged_delete: Rank = LOWEST_RANK
     """The highest rank of an acknowledged deletion."""
+    read_delete: Rank = LOWEST_RANK
+    """The highest rank of a deletion that a read has reported as an absent row."""
     issued_rows: dict[Rank, Row] = field(default_factory=dict)
     """Every row that a coordinator has sent."""
 
@@ -116,7 +119,7 @@ class Rows:
     def get_expected_ranks(self, key: bytes) -> tuple[Rank, Rank]:
         """Return the lower bounds for a read that starts now: the highest acknowledged write and deletion ranks."""
         history = self.keys.get(key, KeyHistory())
-        return history.acknowledged, history.acknowledged_delete
+        return max(history.acknowledged, history.read_delete), max(history.acknowledged_delete, history.read_delete)
 
     def check_read(self, key: bytes, row: Row | None, expected: tuple[Rank, Rank], location: str) -> None:
         """Report a violation if the result of a read is older than ``expected`` or was never written."""
@@ -143,8 +146,12 @@ class Rows:
                 )
             )
 
-    def record_read(self, row: Row | None) -> None:
-        """Record that a client has read ``row``, so that no later read may return an older one."""
+    def record_read(self, key: bytes, row: Row | None, expected: tuple[Rank, Rank]) -> None:
+        """Record the result of a read that began with the bounds ``expected``. No later read may be older."""
+        history = self.keys.get(key, KeyHistory())
         if row is not None:
-            history = self.keys[row.key]
             history.acknowledged = max(history.acknowledged, get_rank(row))
+        elif expected[0] > LOWEST_RANK:
+            # The client cannot tell which deletion it saw, so assume the oldest one that explains the result.
+            ranks = (rank for rank, issued in history.issued_rows.items() if issued.deleted and rank >= expected[0])
+            history.read_delete = max(history.read_delete, min(ranks, default=LOWEST_RANK))

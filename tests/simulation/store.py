@@ -77,12 +77,15 @@ class StoreMachine(Machine, Environment):
         *,
         rows: Rows,
         lmdb: bool = False,
+        ca_directory: Path | None = None,
     ) -> None:
-        super().__init__(number, network, directory, rng, settings)
+        super().__init__(number, network, directory, rng, settings, ca_directory=ca_directory)
         self.has_all_rows = True
         """Whether the machine has never lost its rows, or has finished bootstrapping since it did."""
         self.sends_rows = True
         """Whether the writes that this node coordinates are delivered to other replicas."""
+        self.withheld_keys: dict[bytes, set[str]] = {}
+        """For some keys, the endpoints that do not receive the rows that this node sends."""
         self._rows = rows
         self._lmdb = lmdb
         self._memory = MemoryRowStore()
@@ -106,7 +109,7 @@ class StoreMachine(Machine, Environment):
             listen_peers=self.endpoint,
             listen_clients=self.endpoint.replace("7000", "9042"),
             listen_admin="127.0.0.1:7199",
-            **{"replace": self.replaces, **self.settings},
+            **{"replace": self.replaces, "tls": self._get_certificate(), **self.settings},
         )
         return KvStoreNode(config, environment=self)
 
@@ -310,13 +313,14 @@ class SimulatedReplicaTransport(ReplicaTransport):
 
     async def call(self, endpoint: str, method: str, request: Message, timeout_seconds: float) -> Any:
         """Call ``method`` on the replica at ``endpoint``, and return its response."""
+        data, machine, is_dropped = request.SerializeToString(), self._machine, False
         if isinstance(request, pb.ApplyRowsRequest):
             for row in rows_from_pb(request.rows):
                 self._rows.record_sent(row)
-        data, machine = request.SerializeToString(), self._machine
+                is_dropped |= not machine.sends_rows or endpoint in machine.withheld_keys.get(row.key, ())
         try:
             async with asyncio.timeout(timeout_seconds):
-                if isinstance(request, pb.ApplyRowsRequest) and not machine.sends_rows:
+                if is_dropped:
                     await asyncio.Event().wait()
                 response_data = await machine.network.call(
                     machine.endpoint, endpoint, _REPLICATION_SERVICE, method, data

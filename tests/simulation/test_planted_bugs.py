@@ -27,7 +27,7 @@ from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine
 from gossiper.core.exchange import compact
 from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.identity.shadow import _ReportedNode
+from gossiper.core.identity.shadow import ShadowRound, _ReportedNode
 from gossiper.core.leadership import Leadership
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.liveness.monitors import Monitors
@@ -35,7 +35,7 @@ from gossiper.core.quarantine import Quarantine
 from gossiper.core.state import ClusterState
 from gossiper.core.table import EndpointTable
 from gossiper.testing import MemoryCluster, run
-from gossiper_tools.kvstore import coordinator
+from gossiper_tools.kvstore import bootstrap, coordinator
 from gossiper_tools.kvstore.bootstrap import Bootstrap
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.errors import KvStoreError
@@ -344,12 +344,17 @@ EARLY_PURGE_PATCH = SourcePatch(
         "tombstones.compute_time_based_watermarks(self._clock(), self._config.version_at, gc_grace_seconds=3.0)",
     ),
 )
+#: A node that is missing rows is satisfied with one peer, so it does not wait for the other side of a partition.
+IMPATIENT_BOOTSTRAP_PATCH = SourcePatch(
+    bootstrap, "is_sync_sufficient", ("return members <= statuses.keys() and", "return len(statuses) > 1 or")
+)
 STORE_BUGS = (
     PlantedBug(
         "two majorities share a replica",
         0,
         "lost_write",
         SourcePatch(coordinator, "compute_majority", ("total // 2 + 1", "max(1, total // 2)")),
+        SourcePatch(coordinator.Placement, "select_read_replicas", ("max(majority, overlap)", "majority")),
     ),
     PlantedBug(
         "a quorum read takes the newest row",
@@ -368,17 +373,45 @@ STORE_BUGS = (
     PlantedBug(
         "a row is stored on a majority before a read returns it",
         1,
-        "lost_write",
-        SourcePatch(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")),
+        "resurrected_row",
+        SourcePatch(coordinator.Coordinator, "_reconcile", ("_split_into_calls(divergent_rows)", "()")),
     ),
     PlantedBug(
         "the minority side of a partition cannot replace a node",
         8481,
         "resurrected_row",
         SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
-        # The five-minute timeout does not fit into a run. This patch alone causes no violation with this seed.
-        SourcePatch(Bootstrap, "run", ("waited_seconds >= BOOTSTRAP_TIMEOUT_SECONDS", "waited_seconds >= 5.0")),
+        IMPATIENT_BOOTSTRAP_PATCH,
         seconds=45,
+    ),
+    PlantedBug(
+        "a tombstone is stored on a majority before a read reports the deletion",
+        14,
+        "resurrected_row",
+        SourcePatch(
+            coordinator.Coordinator,
+            "_reconcile",
+            (
+                "    for rows_to_repair in",
+                """    for row in divergent_rows:
+        if row.deleted and all(response.get(row.key, row) == row for response in responses):
+            del newest[row.key]
+    divergent_rows = [row for row in divergent_rows if row.key in newest]
+    for rows_to_repair in""",
+            ),
+        ),
+    ),
+    PlantedBug(
+        "a replacement that reaches no member neither starts a cluster nor serves reads",
+        2,
+        "lost_write",
+        SourcePatch(ShadowRound, "_is_replacement_pending", ("return target", "return False and target")),
+        SourcePatch(
+            Bootstrap,
+            "initialize",
+            ("and not is_sole_replica", "and not self._is_new_node"),
+            ('f"{generation}-{host_id}"', '"same"'),
+        ),
     ),
     PlantedBug(
         "rows are applied by compare-and-set",
@@ -631,15 +664,14 @@ def test_quorum_reads_are_monotonic(apply_patch: ApplyPatch) -> None:
         read_results.append([await nodes.get(number, b"city") for number in (1, 2)])
 
     run_scenario(scenario)
-    apply_patch(SourcePatch(coordinator.Coordinator, "_reconcile", ("if rows_to_repair:", "if False:")))
+    apply_patch(SourcePatch(coordinator.Coordinator, "_reconcile", ("_split_into_calls(divergent_rows)", "()")))
     run_scenario(scenario)
     assert read_results == [[b"Paris", b"Paris"], [b"Paris", None]]
 
 
-def test_only_one_side_of_partition_has_majority(apply_patch: ApplyPatch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_side_of_partition_has_majority(apply_patch: ApplyPatch) -> None:
     """Only the majority side accepts writes, even if the minority tries to replace a node on the other side."""
-    # After this timeout, the replacement starts serving without the rows of the unreachable replicas.
-    monkeypatch.setattr("gossiper_tools.kvstore.bootstrap.BOOTSTRAP_TIMEOUT_SECONDS", 20.0)
+    apply_patch(IMPATIENT_BOOTSTRAP_PATCH)
     writable_nodes: list[list[int]] = []
 
     async def scenario(nodes: SimulatedNodes) -> None:

@@ -46,7 +46,9 @@ def test_gossipers_converge_after_faults(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", STORE_SEEDS)
 def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> None:
-    counts = assert_no_violation(Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0]))
+    counts = assert_no_violation(
+        Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0], tls=seed == STORE_SEEDS[1])
+    )
     assert counts.get("put")
 
 

@@ -121,7 +121,14 @@ class World:
                 "repair_period_seconds": self.swarm.repair_period_seconds,
             }
             machine: Machine = StoreMachine(
-                number, self.network, directory, rng, settings, rows=self.rows, lmdb=self.options.lmdb
+                number,
+                self.network,
+                directory,
+                rng,
+                settings,
+                rows=self.rows,
+                lmdb=self.options.lmdb,
+                ca_directory=self._ca_directory,
             )
         elif self.options.leaders:
             settings |= gossip | {"min_members": self.swarm.min_members}

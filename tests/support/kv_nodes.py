@@ -70,10 +70,11 @@ class InProcessNodes:
         await self._running.pop(name).stop()
 
     async def start_cluster(self, *names: str, **settings: Any) -> list[KvStoreNode]:
-        """Start the nodes, with the first one as the seed, and wait until they all consider each other alive."""
+        """Start the nodes, with the first one as the seed, and wait until they all consider each other ready."""
         settings = {"seeds": (self.get_address(names[0]),), "replication_factor": len(names), **settings}
         nodes = await asyncio.gather(*(self.start(name, **settings) for name in names))
         await self.wait_until_alive(*nodes)
+        await wait_until(lambda: not any(node.membership.placement().awaiting_rows for node in nodes))
         return nodes
 
     async def wait_until_alive(self, *nodes: KvStoreNode) -> None:

@@ -49,12 +49,23 @@ class SimulatedNodes:
 
     async def start(self, *numbers: int, **settings: object) -> None:
         """Start the nodes and wait until they all consider each other alive."""
+        is_founding = not self.machines
         for number in numbers:
             if number not in self.machines:
                 self._add_machine(number)
             self.machines[number].settings.update(settings)
         assert not any(await asyncio.gather(*(self.machines[number].start() for number in numbers)))
         await self.wait_until_alive(*numbers)
+        if is_founding and len(numbers) > 1:
+            await self.wait_until_complete(*numbers)
+
+    async def wait_until_complete(self, *numbers: int) -> None:
+        """Wait until each of the nodes serves reads, and knows that the others do."""
+        async with asyncio.timeout(120):
+            while any(
+                self.is_bootstrapping(number) or self[number].membership.placement().awaiting_rows for number in numbers
+            ):
+                await asyncio.sleep(0.5)
 
     async def get_start_error(self, number: int, **settings: object) -> str:
         """Try to start a new node, and return the reason why it failed to start."""
@@ -62,10 +73,10 @@ class SimulatedNodes:
         self.machines[number].settings.update(settings)
         return str(await self.machines[number].start())
 
-    def cut_off(self, group: Iterable[int], other_group: Iterable[int]) -> None:
-        """Drop all messages between the two groups of nodes."""
+    def cut_off(self, group: Iterable[int], other_group: Iterable[int], *, heal: bool = False) -> None:
+        """Drop all messages between the two groups of nodes, or with ``heal``, deliver them again."""
         inside, outside = ([f"10.0.0.{number}:7000" for number in side] for side in (group, other_group))
-        self._network.cut_off(inside, outside, "both")
+        self._network.cut_off(inside, outside, "both", heal=heal)
 
     def _add_machine(self, number: int) -> None:
         directory = self._directory / str(number)

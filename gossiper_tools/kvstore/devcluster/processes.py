@@ -14,6 +14,7 @@ from typing import Final
 from gossiper.member.persistence import LOCK_NAME, MemberFiles
 from gossiper_tools.kvstore.client import KeyValueClient
 from gossiper_tools.kvstore.config import KvStoreConfig
+from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.files import lock_file
@@ -120,9 +121,18 @@ class LocalNode(Child):
             except KvStoreError:
                 return 0
 
+    def is_serving_reads(self) -> bool:
+        """Return True if the node's own replica answers a read, which it does once it has all of its rows."""
+        with self.client(timeout_seconds=2.0) as client:
+            try:
+                client.get(b"probe", consistency=Consistency.LOCAL)
+            except KvStoreError:
+                return False
+        return True
+
 
 def start_cluster(nodes: Sequence[LocalNode]) -> None:
-    """Start all nodes, with the first as the seed, and wait until each considers all the others alive.
+    """Start all nodes, with the first as the seed, and wait until each sees all the others and serves reads.
 
     Raises:
         ChildError: A node failed to start.
@@ -133,6 +143,7 @@ def start_cluster(nodes: Sequence[LocalNode]) -> None:
     for node in nodes:
         node.wait_ready()
     wait_until(lambda: all(node.alive_count() == len(nodes) for node in nodes), "the nodes do not see each other")
+    wait_until(lambda: all(node.is_serving_reads() for node in nodes), "the nodes do not serve reads")
 
 
 def stop_cluster(nodes: Sequence[LocalNode]) -> None:

@@ -308,6 +308,63 @@ class ReplicaView(_message.Message):
 Global___ReplicaView: _TypeAlias = ReplicaView  # noqa: Y015
 
 @_typing.final
+class DescribeReplicaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    cluster_name: _builtins.str
+    def __init__(
+        self,
+        *,
+        cluster_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeReplicaRequest: _TypeAlias = DescribeReplicaRequest  # noqa: Y015
+
+@_typing.final
+class DescribeReplicaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GENERATION_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    generation: _builtins.int
+    """The gossip generation, which changes when the node restarts."""
+    is_complete: _builtins.bool
+    """Whether the replica has all of its rows and serves reads."""
+    is_empty: _builtins.bool
+    """Whether the replica has neither rows nor tombstones."""
+    origin: _builtins.str
+    """Identifies the founding of the cluster from which the rows descend."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The endpoints of all replicas that the node knows, including its own and those that are down."""
+
+    def __init__(
+        self,
+        *,
+        generation: _builtins.int = ...,
+        is_complete: _builtins.bool = ...,
+        is_empty: _builtins.bool = ...,
+        origin: _builtins.str = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_complete", b"is_complete", "is_empty", b"is_empty", "members", b"members", "origin", b"origin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeReplicaResponse: _TypeAlias = DescribeReplicaResponse  # noqa: Y015
+
+@_typing.final
 class ReadVersionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

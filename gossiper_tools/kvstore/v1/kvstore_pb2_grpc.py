@@ -260,6 +260,11 @@ class ReplicaServiceStub(object):
                 request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsRequest.SerializeToString,
                 response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsResponse.FromString,
                 _registered_method=True)
+        self.DescribeReplica = channel.unary_unary(
+                '/kvstore.v1.ReplicaService/DescribeReplica',
+                request_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaRequest.SerializeToString,
+                response_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaResponse.FromString,
+                _registered_method=True)
 
 
 class ReplicaServiceServicer(object):
@@ -293,6 +298,13 @@ class ReplicaServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeReplica(self, request, context):
+        """Returns what a peer must know before it relies on this replica's rows.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ReplicaServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -315,6 +327,11 @@ def add_ReplicaServiceServicer_to_server(servicer, server):
                     servicer.ScanRows,
                     request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsRequest.FromString,
                     response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsResponse.SerializeToString,
+            ),
+            'DescribeReplica': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeReplica,
+                    request_deserializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaRequest.FromString,
+                    response_serializer=gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -425,6 +442,33 @@ class ReplicaService(object):
             '/kvstore.v1.ReplicaService/ScanRows',
             gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsRequest.SerializeToString,
             gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.ScanRowsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeReplica(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvstore.v1.ReplicaService/DescribeReplica',
+            gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaRequest.SerializeToString,
+            gossiper__tools_dot_kvstore_dot_v1_dot_kvstore__pb2.DescribeReplicaResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -114,6 +114,8 @@ class ReplicaServiceStub:
     """Stores the rows that are newer than this replica's, and returns once they are durable."""
     ScanRows: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.ScanRowsRequest, _kvstore_pb2.ScanRowsResponse]
     """Returns one page of this replica's rows."""
+    DescribeReplica: _grpc.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeReplicaRequest, _kvstore_pb2.DescribeReplicaResponse]
+    """Returns what a peer must know before it relies on this replica's rows."""
 
 @_typing.type_check_only
 class ReplicaServiceAsyncStub(ReplicaServiceStub):
@@ -126,6 +128,8 @@ class ReplicaServiceAsyncStub(ReplicaServiceStub):
     """Stores the rows that are newer than this replica's, and returns once they are durable."""
     ScanRows: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.ScanRowsRequest, _kvstore_pb2.ScanRowsResponse]  # type: ignore[assignment]
     """Returns one page of this replica's rows."""
+    DescribeReplica: _aio.UnaryUnaryMultiCallable[_kvstore_pb2.DescribeReplicaRequest, _kvstore_pb2.DescribeReplicaResponse]  # type: ignore[assignment]
+    """Returns what a peer must know before it relies on this replica's rows."""
 
 class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -159,5 +163,13 @@ class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kvstore_pb2.ScanRowsResponse, _abc.Awaitable[_kvstore_pb2.ScanRowsResponse]]:
         """Returns one page of this replica's rows."""
+
+    @_abc_1.abstractmethod
+    def DescribeReplica(
+        self,
+        request: _kvstore_pb2.DescribeReplicaRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kvstore_pb2.DescribeReplicaResponse, _abc.Awaitable[_kvstore_pb2.DescribeReplicaResponse]]:
+        """Returns what a peer must know before it relies on this replica's rows."""
 
 def add_ReplicaServiceServicer_to_server(servicer: ReplicaServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -14,12 +14,13 @@ from antientropy.models import RepairState, RepairStatistics, RepairUpdate
 from antientropy.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run
-from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, Bootstrap
+from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, Bootstrap, ReplicaStatus, is_sync_sufficient
 from gossiper_tools.kvstore.coordinator import Placement
 from gossiper_tools.kvstore.errors import BootstrappingError
-from gossiper_tools.kvstore.limits import BOOTSTRAP_TIMEOUT_SECONDS
 
 LOCAL = "a"
+#: The time after which a test assumes that a bootstrap never finishes.
+NEVER = 900.0
 
 
 def make_placement(*alive: str, nodes: str = "abc", replication_factor: int = 3, bootstrapping: str = "") -> Placement:
@@ -59,6 +60,21 @@ async def initialize_bootstrap(
     return bootstrap
 
 
+async def run_bootstrap(bootstrap: Bootstrap, repairs: ScriptedRepairs) -> None:
+    """Run ``bootstrap`` until it has finished, or for ``NEVER`` seconds."""
+
+    async def describe(peer: str) -> ReplicaStatus:
+        placement = repairs.get_placement()
+        return ReplicaStatus(1, peer not in placement.awaiting_rows, False, "origin", placement.members)
+
+    task = asyncio.create_task(bootstrap.run(cast("RepairService", repairs), repairs.get_placement, LOCAL, describe))
+    for _ in range(int(NEVER)):
+        await asyncio.sleep(1.0)
+        if not bootstrap.reason:
+            break
+    task.cancel()
+
+
 def measure_bootstrap_seconds(repairs: ScriptedRepairs, *placements: Placement) -> float:
     """Return the time a node with an empty disk needs to bootstrap.
 
@@ -72,21 +88,19 @@ def measure_bootstrap_seconds(repairs: ScriptedRepairs, *placements: Placement) 
         bootstrap = await initialize_bootstrap(MemoryRowStore(), 8, last_known=7)
         with pytest.raises(BootstrappingError):
             await bootstrap.check_readable()
-        await bootstrap.run(cast("RepairService", repairs), repairs.get_placement, LOCAL)
-        await bootstrap.check_readable()
-        return loop.time() - start_time
+        await run_bootstrap(bootstrap, repairs)
+        return NEVER if bootstrap.reason else loop.time() - start_time
 
     return run(scenario())
 
 
 ONE_DOWN, ALL_UP = make_placement("b"), make_placement("b", "c")
-TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
 
 
 @pytest.mark.parametrize(
     ("repairs", "placements", "seconds_min", "seconds_max"),
     [
-        pytest.param(ScriptedRepairs(()), [ALL_UP], 0, 2, id="one repair with all replicas suffices"),
+        pytest.param(ScriptedRepairs(()), [ALL_UP], 0, 2.5, id="one repair with all replicas suffices"),
         pytest.param(ScriptedRepairs(()), [ONE_DOWN, ALL_UP], 60, 100, id="waits for a node that is down"),
         pytest.param(
             ScriptedRepairs(RepairRunningError("another repair is running"), ("c",), (LOCAL,), ()),
@@ -95,23 +109,8 @@ TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
             30,
             id="retries",
         ),
-        pytest.param(
-            ScriptedRepairs(()), [ONE_DOWN], TIMEOUT_SECONDS, 1.3 * TIMEOUT_SECONDS, id="times out if a node stays down"
-        ),
-        pytest.param(
-            ScriptedRepairs(("c",)),
-            [ALL_UP],
-            TIMEOUT_SECONDS,
-            1.5 * TIMEOUT_SECONDS,
-            id="times out if a node is always skipped",
-        ),
-        pytest.param(
-            ScriptedRepairs((), seconds=TIMEOUT_SECONDS + 50),
-            [ONE_DOWN] * 7 + [ALL_UP],
-            TIMEOUT_SECONDS,
-            4 * TIMEOUT_SECONDS,
-            id="long repairs",
-        ),
+        pytest.param(ScriptedRepairs(()), [ONE_DOWN], NEVER, NEVER, id="never gives up on a node that stays down"),
+        pytest.param(ScriptedRepairs(("c",)), [ALL_UP], NEVER, NEVER, id="never gives up on a node that is skipped"),
         pytest.param(
             ScriptedRepairs(()),
             [make_placement("c", "d", nodes="abcd"), make_placement("b", "c", "d", nodes="abcd")],
@@ -130,7 +129,7 @@ TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
             id="peers that have lost rows do not count",
         ),
         pytest.param(
-            ScriptedRepairs(()), [make_placement("b", "c", bootstrapping="bc")], 0, 2, id="all nodes have lost rows"
+            ScriptedRepairs(()), [make_placement("b", "c", bootstrapping="bc")], 0, 2.5, id="all nodes have lost rows"
         ),
         pytest.param(
             ScriptedRepairs(()),
@@ -139,7 +138,7 @@ TIMEOUT_SECONDS = BOOTSTRAP_TIMEOUT_SECONDS
             100,
             id="does not wait for a removed node",
         ),
-        pytest.param(ScriptedRepairs(()), [make_placement(nodes="a", replication_factor=1)], 0, 1, id="single node"),
+        pytest.param(ScriptedRepairs(()), [make_placement(nodes="a", replication_factor=1)], 0, 1.5, id="single node"),
     ],
 )
 def test_bootstrap_duration(
@@ -148,18 +147,39 @@ def test_bootstrap_duration(
     assert seconds_min <= measure_bootstrap_seconds(repairs, *placements) <= seconds_max
 
 
+@pytest.mark.parametrize(
+    ("local", "peer", "peer_members", "expected"),
+    [
+        pytest.param("empty", "empty", "ab", True, id="a majority of empty nodes founds a cluster"),
+        pytest.param("empty", "complete", "ab", True, id="the second founder follows the first"),
+        pytest.param("empty", "complete", "abc", False, id="the peer knows of a third node"),
+        pytest.param("empty", "empty", "abc", False, id="an empty peer knows of a third node"),
+        pytest.param("empty", "incomplete", "ab", False, id="a damaged peer may have forgotten the third node"),
+    ],
+)
+def test_two_of_three_nodes_suffice_only_if_there_is_no_third(
+    local: str, peer: str, peer_members: str, expected: bool
+) -> None:
+    statuses = {
+        endpoint: ReplicaStatus(1, state == "complete", state == "empty", "origin", frozenset(members))
+        for endpoint, state, members in (("a", local, "ab"), ("b", peer, peer_members))
+    }
+    assert is_sync_sufficient(make_placement("b", nodes="ab"), LOCAL, statuses) == expected
+
+
 def test_log_reports_what_blocks_the_bootstrap(caplog: pytest.LogCaptureFixture) -> None:
     reason = "wipe this store: it is stale"
     measure_bootstrap_seconds(ScriptedRepairs(RepairError(reason), RepairError(reason), ()), ALL_UP)
     assert caplog.text.count(reason) == 1
     caplog.clear()
     measure_bootstrap_seconds(ScriptedRepairs(()), ONE_DOWN)
-    assert "c may hold" in caplog.text
+    assert "waiting for c" in caplog.text
 
 
 async def test_missing_rows_are_detected_at_startup() -> None:
     store = MemoryRowStore()
-    assert not (await initialize_bootstrap(store, 1, last_known=0)).reason, "a new node should not need to bootstrap"
+    assert (await initialize_bootstrap(MemoryRowStore(), 1, last_known=0)).reason, "a new node may be a wiped one"
+    await Bootstrap(store, lambda: 1).initialize(host_id=LOCAL, generation=1, last_known=0, is_sole_replica=True)
     store.apply([Row(b"key", 1, b"")])
     backup = MemoryRowStore()
     backup.write_metadata(CHECKPOINT_KEY, store.read_metadata(CHECKPOINT_KEY) or b"")
@@ -192,6 +212,6 @@ async def test_failed_checkpoint_write_makes_the_next_start_bootstrap_again(
 
     with monkeypatch.context() as patch:
         patch.setattr(store, "write_metadata", fail_write)
-        await bootstrap.run(cast("RepairService", ScriptedRepairs(())), lambda: ALL_UP, LOCAL)
+        await run_bootstrap(bootstrap, ScriptedRepairs((), seconds=0))
     await bootstrap.check_readable()
     assert (await initialize_bootstrap(store, 9, last_known=8)).reason

@@ -310,10 +310,22 @@ async def test_read_fails_if_read_repair_reaches_no_majority(cluster: Cluster) -
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
 
 
-async def test_read_repair_does_not_restore_a_purged_tombstone(cluster: Cluster) -> None:
-    cluster.store(TWO).apply([Row(b"city", 2, b"", deleted=True)])
-    assert await cluster.coordinator.read(b"city", Consistency.QUORUM) is None
-    assert cluster.calls == ["read 1", "read 2"]
+@pytest.mark.parametrize("is_scan", [False, True], ids=["read", "scan"])
+async def test_deletion_that_was_read_once_stays_deleted(cluster: Cluster, is_scan: bool) -> None:
+    """The second replica of the first read has no row at all, and the replica that is not asked has the value."""
+    cluster.store(ONE).apply([Row(b"city", 2, b"", deleted=True)])
+    cluster.store(THREE).apply([Row(b"city", 1, b"Paris")])
+    await (cluster.scan_all() if is_scan else cluster.coordinator.read(b"city", Consistency.QUORUM))
+    cluster.alive.remove(ONE)
+    assert await cluster.scan_all() == []
+
+
+async def test_read_repair_is_split_into_calls_that_a_replica_accepts(cluster: Cluster) -> None:
+    for endpoint in (ONE, TWO):
+        cluster.store(endpoint).apply([Row(b"%s %d" % (endpoint.encode(), n), 1, bytes(500_000)) for n in range(4)])
+        cluster.replicas[endpoint].page_rows = 10
+    assert len(await cluster.scan_all()) == 8
+    assert cluster.calls.count("repair 2") == 2
 
 
 async def test_concurrent_reads_are_batched_and_tolerate_partial_responses(cluster: Cluster) -> None:
@@ -370,13 +382,7 @@ def test_a_quorum_scan_is_the_merge_of_its_replicas(
         for endpoint in (ONE, TWO):  # the first two of three are the majority
             merged_store.apply(cluster.store(endpoint).scan())
         scanned_rows = await cluster.scan_all(rows_max=rows_max, include_tombstones=include_tombstones)
-        expected = [
-            row
-            for row in merged_store.scan()
-            if (include_tombstones or not row.deleted)
-            # A tombstone that only some replicas hold is treated as absent.
-            and (not row.deleted or all(cluster.store(endpoint).get(row.key) for endpoint in (ONE, TWO)))
-        ]
+        expected = [row for row in merged_store.scan() if include_tombstones or not row.deleted]
         assert scanned_rows == (expected[:rows_max] if rows_max else expected)
         return scanned_rows, cluster
 

@@ -91,6 +91,18 @@ def test_every_read_quorum_intersects_every_write_quorum(count: int) -> None:
             assert placement.awaiting_rows.isdisjoint(candidates)
 
 
+@pytest.mark.parametrize(("peak", "count"), [(peak, count) for peak in range(1, 6) for count in range(1, peak + 1)])
+def test_reads_after_removals_intersect_what_is_left_of_every_earlier_write_quorum(peak: int, count: int) -> None:
+    remaining = ENDPOINTS[:count]
+    for empty_count in range(count):
+        placement = Placement(remaining, frozenset(remaining), 1, frozenset(remaining[:empty_count]), peak_total=peak)
+        candidates, required = placement.select_read_replicas()
+        for readers, writers in product(
+            combinations(candidates, required), combinations(ENDPOINTS[:peak], peak // 2 + 1)
+        ):
+            assert set(readers) & set(writers) or not set(remaining) & set(writers)
+
+
 def test_write_version_is_one_above_the_highest_in_a_majority() -> None:
     async def scenario() -> None:
         coordinator, (_, second, _) = make_cluster()

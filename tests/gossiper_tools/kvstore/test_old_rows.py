@@ -15,7 +15,7 @@ from antientropy.errors import StoreFullError
 from gossiper import LifecycleError
 from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY
 from gossiper_tools.kvstore.coordinator import Consistency
-from gossiper_tools.kvstore.limits import BOOTSTRAP_TIMEOUT_SECONDS, CHECKPOINT_INTERVAL_SECONDS
+from gossiper_tools.kvstore.limits import CHECKPOINT_INTERVAL_SECONDS
 from tests.simulation.store import StoreHandle
 
 
@@ -179,7 +179,7 @@ def test_node_that_leaves_during_bootstrap_bootstraps_again_when_it_rejoins() ->
 
         await nodes.run(3, leave())
         await nodes.start(2)
-        await asyncio.sleep(1.2 * BOOTSTRAP_TIMEOUT_SECONDS)
+        await asyncio.sleep(60)
         await nodes.put(1, b"city", b"Paris")
         await nodes.stop(3)
         await nodes.start(3, rejoin=True)
@@ -205,7 +205,7 @@ def test_bootstrap_does_not_wait_for_a_removed_node() -> None:
             nodes[1].gossiper.remove(dead_host_id)
 
         await nodes.run(1, remove())
-        await asyncio.sleep(BOOTSTRAP_TIMEOUT_SECONDS / 5)
+        await asyncio.sleep(60)
         assert not nodes.is_bootstrapping(2)
         assert await nodes.get(2, b"city") == b"Paris"
 

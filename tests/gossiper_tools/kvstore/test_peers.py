@@ -57,7 +57,7 @@ class Peer:
 async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
     with LmdbRowStore(tmp_path / "rows", durable=False) as store:
         peer = Peer(store)
-        await peer.bootstrap.initialize(host_id="a", generation=1, last_known=0)
+        await peer.bootstrap.initialize(host_id="a", generation=1, last_known=0, is_sole_replica=True)
         await peer.server.start()
         yield peer
         await peer.transport.close()

@@ -35,6 +35,8 @@ pytestmark = pytest.mark.process
 
 Eventually = Callable[..., None]
 
+with_and_without_tls = pytest.mark.parametrize("node_factory", [False, True], ids=["plaintext", "tls"], indirect=True)
+
 
 def test_nodes_do_not_leak_memory() -> None:
     """Memory use stays constant during a short soak test. ``make soak`` runs the full version."""
@@ -117,6 +119,7 @@ def test_the_code_in_the_documentation_runs(shared_node: NodeProcess) -> None:
     assert "b'river' b'Seine'" in result.stdout.splitlines()
 
 
+@with_and_without_tls
 def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
     cluster_factory: ClusterFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
@@ -190,6 +193,7 @@ with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None)
 """
 
 
+@with_and_without_tls
 def test_kill_during_writes_loses_no_acknowledged_write(node_factory: NodeFactory) -> None:
     node = node_factory()
     acknowledged_keys: set[bytes] = set()

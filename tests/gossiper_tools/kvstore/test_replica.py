@@ -46,7 +46,7 @@ def make_row(number: int, size: int = 1) -> Row:
 
 async def create_replica(store: Any) -> LocalReplica:
     bootstrap = Bootstrap(store)
-    await bootstrap.initialize(host_id="a", generation=1, last_known=0)
+    await bootstrap.initialize(host_id="a", generation=1, last_known=0, is_sole_replica=True)
     return LocalReplica(store, bootstrap)
 
 
@@ -164,6 +164,16 @@ async def test_watermarks_are_reported_as_versions_and_reject_older_writes(store
         await replica.apply_rows([make_row(20)])
     await replica.apply_rows([make_row(20)], is_read_repair=True)
     assert await replica.read_rows([b"key20"]) == [make_row(20)]
+    await replica.close()
+
+
+async def test_read_repair_accepts_but_does_not_restore_a_purged_tombstone(store: GatedStore) -> None:
+    store.gate.set()
+    replica = await create_replica(store)
+    store.write_metadata("floors", np.full(256, 100, ">u8").tobytes())
+    expired, recent = Row(b"old", 99, b"", True), Row(b"new", 100, b"", True)
+    await replica.apply_rows([expired, recent], is_read_repair=True)
+    assert store.scan() == [recent]
     await replica.close()
 
 

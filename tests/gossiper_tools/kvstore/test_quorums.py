@@ -1,0 +1,264 @@
+"""Scenarios in which a node without its rows could come to count towards a quorum. Real nodes run in virtual time.
+
+Each scenario acknowledges a write on as few nodes as possible, and then takes some of those away. A read may then fail,
+but it must never miss the write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import suppress
+
+import pytest
+from simulated_nodes import SimulatedNodes, run_scenario
+
+from antientropy.core.rows import Row
+from gossiper import LifecycleError
+from gossiper_tools.kvstore.commit_marker import MARKER_NAME
+from gossiper_tools.kvstore.config import KEYSPACE
+from gossiper_tools.kvstore.coordinator import Consistency, Mutation
+from gossiper_tools.kvstore.errors import KvStoreError
+
+KEY, VALUE = b"city", b"Paris"
+
+
+async def put_on(nodes: SimulatedNodes, *holders: int) -> None:
+    """Acknowledge a write that reaches only ``holders``."""
+    others = {machine.endpoint for number, machine in nodes.machines.items() if number not in holders}
+    nodes.machines[holders[0]].withheld_keys[KEY] = others
+    await nodes.put(holders[0], KEY, VALUE)
+    del nodes.machines[holders[0]].withheld_keys[KEY]
+
+
+async def assert_never_missed(nodes: SimulatedNodes, *readers: int, seconds: int = 20) -> None:
+    """Check repeatedly that every read and scan through ``readers`` either fails or finds the write."""
+
+    async def scan(reader: int) -> list[Row]:
+        return [row async for rows in nodes[reader].coordinator.scan() for row in rows]
+
+    for _ in range(10):
+        for reader in readers:
+            assert await nodes.get(reader, KEY) is not None
+            with suppress(KvStoreError):
+                assert [row.value for row in await nodes.run(reader, scan(reader))] == [VALUE]
+        await asyncio.sleep(seconds / 10)
+
+
+async def assert_recovers(nodes: SimulatedNodes, *numbers: int) -> None:
+    await nodes.wait_until_complete(*numbers)
+    assert [await nodes.get(number, KEY) for number in numbers] == [VALUE] * len(numbers)
+
+
+async def remove(nodes: SimulatedNodes, operator: int, number: int) -> None:
+    async def run() -> None:
+        nodes[operator].check_remove()
+        nodes[operator].gossiper.remove(nodes.machines[number].host_id)
+
+    await nodes.run(operator, run())
+
+
+@pytest.mark.parametrize("damage", ["rows", "rows of a peer", "identity", "directory", "directory, same host id"])
+def test_damaged_seed_that_starts_alone_serves_no_reads(damage: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 1, 2)
+        await asyncio.sleep(5)
+        seed = nodes.machines[2]
+        await nodes.machines[1].crash()
+        await seed.crash()
+        await asyncio.sleep(15)
+        if damage == "directory":
+            seed.reset_as_new_node()
+        else:
+            seed.lose_rows()
+        if damage == "rows of a peer":
+            shutil.copytree(nodes.machines[3].directory / "rows", seed.directory / "rows")
+        elif damage == "identity":  # The rows are whole, but nothing proves that they are this node's.
+            shutil.copytree(nodes.machines[1].directory / "rows", seed.directory / "rows")
+            shutil.rmtree(seed.gossip_directory)
+        elif damage == "directory, same host id":
+            shutil.rmtree(seed.gossip_directory)
+        await nodes.start(2)
+        await nodes.wait_until_alive(2, 3)
+        await assert_never_missed(nodes, 2, 3)
+        assert nodes.is_bootstrapping(2)
+        with pytest.raises(KvStoreError):  # A version chosen without the rows could lose to an earlier write.
+            await nodes.run(3, nodes[3].coordinator.write([Mutation(KEY, b"Rome"), Mutation(b"river", b"Po")]))
+        await nodes.start(1)
+        await assert_recovers(nodes, 1, 2, 3)
+
+    run_scenario(scenario)
+
+
+def test_replacement_never_starts_a_cluster() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        seed = nodes.machines[2]
+        await nodes.machines[1].crash()
+        await seed.crash()
+        seed.replaces = seed.host_id
+        seed.reset_as_new_node()
+        assert "never starts a new cluster" in str(await seed.start())
+
+    run_scenario(scenario)
+
+
+def test_member_may_restart_alone_with_the_flag_only_after_its_replacement() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await nodes.stop(3)
+        await nodes.start(4, replace=nodes.machines[3].host_id)
+        await asyncio.sleep(15)
+        await nodes.stop(4, 1, 2)
+        assert await nodes.machines[4].start() is None
+        await nodes.stop(4)
+        nodes.machines[4].settings["replace"] = nodes.machines[1].host_id
+        assert "never starts a new cluster" in str(await nodes.machines[4].start())
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("keeps_flag", [True, False])
+def test_replacement_waits_for_the_last_holder_across_restarts_and_without_a_timeout(keeps_flag: bool) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 2, 3)
+        await nodes.stop(2, 3)
+        await nodes.start(4, replace=nodes.machines[3].host_id, replace_without_majority=True)
+        await nodes.wait_until_alive(1, 4)
+        await nodes.machines[4].crash()
+        await nodes.start(4, **({} if keeps_flag else {"replace": None}))
+        await assert_never_missed(nodes, 1, 4, seconds=400 if keeps_flag else 20)
+        await nodes.start(2)
+        await assert_recovers(nodes, 1, 2, 4)
+
+    run_scenario(scenario)
+
+
+def test_nodes_that_join_together_do_not_vouch_for_each_other() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 2, 3)
+        await nodes.stop(2, 3)
+        await nodes.start(4, 5)
+        await assert_never_missed(nodes, 1, 4, 5)
+        await nodes.start(2, 3)
+        await assert_recovers(nodes, 1, 2, 3, 4, 5)
+
+    run_scenario(scenario)
+
+
+def test_nodes_that_replace_together_do_not_vouch_for_each_other() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3, 4, 5, replication_factor=5)
+        await put_on(nodes, 3, 4, 5)
+        await nodes.stop(3, 4, 5)
+        for number in (4, 5):  # They reuse the addresses, which needs no flag and no majority.
+            nodes.machines[number].reset_as_new_node()
+        await nodes.start(4, 5)
+        await assert_never_missed(nodes, 1, 4, 5)
+        await nodes.start(3)
+        await assert_recovers(nodes, 1, 2, 3, 4, 5)
+
+    run_scenario(scenario)
+
+
+def test_wiped_seeds_that_found_a_cluster_see_the_old_rows_as_soon_as_they_meet_their_holder() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 3, 2)
+        await nodes.stop(3, 1, 2)
+        for number in (1, 2):
+            nodes.machines[number].reset_as_new_node()
+        await nodes.start(1, 2)
+        await nodes.wait_until_complete(1, 2)
+        await nodes.start(3)
+        await nodes.wait_until_alive(1, 2, 3)
+        await assert_never_missed(nodes, 1)
+        await nodes.stop(3)
+        assert await nodes.get(1, KEY) == VALUE
+
+    run_scenario(scenario)
+
+
+def test_removals_do_not_leave_a_majority_that_lacks_a_write() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3, 4, 5)
+        await put_on(nodes, 3, 4, 5)
+        await nodes.stop(4, 5)
+        await asyncio.sleep(5)
+        for number in (4, 5):
+            await remove(nodes, 1, number)
+        await nodes.stop(3)
+        await assert_never_missed(nodes, 1, 2)
+        await nodes.start(3)
+        await asyncio.sleep(40)
+        await nodes.stop(3)
+        assert await nodes.get(1, KEY) == VALUE, "the nodes should have copied the rows without being asked"
+
+    run_scenario(scenario)
+
+
+def test_node_cannot_leave_while_another_is_fetching_rows() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3, 4)
+        await nodes.stop(3, 4)
+        nodes.machines[3].lose_rows()
+        await nodes.start(3)
+        await nodes.wait_until_alive(1, 2, 3)
+        with pytest.raises(LifecycleError, match="still copying"):
+            nodes[1].check_leave()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("part", ["rows", ""], ids=["rows", "data directory without the marker"])
+def test_backup_from_just_before_a_crash_is_recognized(part: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        directory = nodes.machines[2].directory / part
+        backup = shutil.copytree(directory, directory.parent / "backup", ignore=shutil.ignore_patterns(MARKER_NAME))
+        await put_on(nodes, 1, 2)
+        for number in (1, 2):
+            await nodes.machines[number].crash()
+        shutil.rmtree(directory)
+        backup.rename(directory)
+        await nodes.start(2)
+        await assert_never_missed(nodes, 2, 3)
+        await nodes.start(1)
+        assert not nodes.is_bootstrapping(1), "a crash alone loses no rows"
+        await assert_recovers(nodes, 1, 2, 3)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_removed_node_that_kept_running_serves_no_old_rows_when_it_rejoins(is_purged: bool) -> None:
+    async def repair(nodes: SimulatedNodes) -> None:
+        async for _ in nodes[1].repair.repair(KEYSPACE):
+            pass
+
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3, replication_factor=2)
+        await nodes.put(1, KEY, VALUE)
+        await asyncio.sleep(1)
+        nodes.cut_off([3], [1, 2])
+        await asyncio.sleep(30)
+        await remove(nodes, 1, 3)
+        await nodes.run(1, nodes[1].coordinator.write([Mutation(KEY, deleted=True)]))
+        for _ in range(4 * is_purged):
+            await asyncio.sleep(15)
+            await nodes.run(1, repair(nodes))
+        await asyncio.sleep(5)
+        assert nodes[1].store.tombstone_count == (not is_purged)
+        await nodes.machines[3].crash()
+        nodes.cut_off([3], [1, 2], heal=True)
+        await nodes.start(3, rejoin=True)
+        for _ in range(30):
+            assert await nodes.get(3, KEY, Consistency.LOCAL) != VALUE
+            assert await nodes.get(3, KEY) != VALUE
+            await asyncio.sleep(1)
+        assert nodes.is_bootstrapping(3) or not is_purged
+
+    run_scenario(scenario)
