@@ -28,7 +28,7 @@ from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolErr
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
-from peerkit.rpc.admission import REVOCATION_METHOD, get_caller_identity, get_peer_host
+from peerkit.rpc.admission import REVOCATION_METHOD, current_caller, get_peer_host
 from peerkit.rpc.channels import (
     CONNECTION_AGE_OPTIONS,
     Channels,
@@ -395,8 +395,7 @@ class GrpcTransport:
         """Wait until no outage is being simulated, and return the caller's description and identity."""
         while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
             await asyncio.sleep(_OUTAGE_POLL_SECONDS)
-        caller = None if self._tls is None else get_caller_identity(context, self._tls)
-        host = get_peer_host(context.peer())
+        caller, host = current_caller.get(), get_peer_host(context.peer())
         return host if caller is None else f"{host} ({caller.name})", caller
 
 

@@ -80,7 +80,7 @@ def _row_from_pb(row: pb.Row) -> KeyValue:
     return KeyValue(row.key, row.value, row.version, row.deleted)
 
 
-def _build_channel_options(timeout_seconds: float) -> dict[str, int]:
+def _build_channel_options(timeout_seconds: float) -> dict[str, Any]:
     """Return gRPC channel options that apply ``timeout_seconds`` to connection attempts and keepalive pings."""
     timeout_ms = round(timeout_seconds * 1000)
     return {

@@ -21,6 +21,7 @@ import urllib.parse
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, suppress
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, Final, cast
 
@@ -68,6 +69,10 @@ _Abort = Callable[[], Coroutine[Any, Any, None]]
 #: A coroutine function that handles a call, given its request and its context.
 _Behavior = Callable[[Any, Any], Coroutine[Any, Any, Any]]
 
+#: The caller that :class:`Authorizer` admitted to the current call, or None without TLS. Reading it is much cheaper
+#: than asking gRPC for the certificate again.
+current_caller: Final[ContextVar[Identity | None]] = ContextVar("current_caller", default=None)
+
 logger = get_logger(__name__)
 
 
@@ -75,12 +80,6 @@ def get_peer_host(peer: str) -> str:
     """Extract the host from a ``context.peer()`` string, dropping the port, which differs for each connection."""
     _, _, address = urllib.parse.unquote(peer).partition(":")
     return address.rpartition(":")[0] or peer
-
-
-def get_caller_identity(context: Any, tls: Tls) -> Identity | None:
-    """Return the identity of the caller of a gRPC call, or None if it has no certificate or no identity."""
-    certificate = _get_caller_certificate(context, tls)
-    return None if certificate is None else certificate.identity
 
 
 def _get_caller_certificate(context: Any, tls: Tls) -> PeerCertificate | None:
@@ -144,6 +143,7 @@ class Authorizer:
                     await self._deny(context, reason)
                 if self._checks_issuer:
                     await self._check_issuer(context)
+                current_caller.set(certificate.identity)
                 return await behavior(request, context)
             except asyncio.CancelledError:
                 if task not in self._callers:  # _cancel_call has removed it.

@@ -49,9 +49,16 @@ class _ConnectError(grpc.RpcError):
 
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(details)
-        self.code = lambda: code
-        self.details = lambda: details
-        self.trailing_metadata = tuple
+        self._code = code
+
+    def code(self) -> grpc.StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return str(self)
+
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
 
 
 @dataclass(eq=False)

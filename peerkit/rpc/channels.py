@@ -195,6 +195,7 @@ class Channels:
         options: Additional gRPC options, without the ``grpc.`` prefix.
 
     Example:
+        >>> from antientropy import Channels
         >>> async def ping(channels: Channels, endpoint: str) -> bytes:
         ...     def send(channel, seconds):
         ...         return channel.unary_unary("/shop.Shop/Ping")(b"", timeout=seconds)
@@ -300,7 +301,11 @@ class Channels:
                 self._start_closing(link, grace_seconds)
 
     async def close(self, grace_seconds: float = 1.0) -> None:
-        """Close all channels, giving calls in progress ``grace_seconds`` to finish. This is idempotent."""
+        """Close all channels. This is idempotent.
+
+        Args:
+            grace_seconds: The time after which the calls in progress are cancelled.
+        """
         self._is_closed = True
         self._links.clear()
         for preflight in self._preflights.values():

@@ -45,6 +45,7 @@ class Call:
     def __init__(self, connection: str, identities: list[bytes]) -> None:
         self.peer = lambda: f"ipv4:127.0.0.{connection}"
         self.peer_identities = lambda: identities
+        self.auth_context = dict[str, list[bytes]]
         self.incoming: asyncio.Queue[Any] = asyncio.Queue()
         self.finish = asyncio.Event()
         self.status: StatusCode | None = None

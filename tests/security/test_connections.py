@@ -173,7 +173,8 @@ async def ping(channels: Channels, endpoint: str, method: str = "/a/Ping", secon
 async def ping_as(directory: Path | None, endpoint: str, method: str = "/a/Ping") -> str:
     credentials = None if directory is None else grpc.ssl_channel_credentials(*read_files(directory))
     async with open_channel(endpoint, credentials) as channel:
-        call: Any = channel.unary_unary(method)(b"", timeout=DEADLINE_SECONDS)
+        send: Any = channel.unary_unary(method)
+        call = send(b"", timeout=DEADLINE_SECONDS)
         return f"{(await call.code()).name}: {await call.details()}"
 
 

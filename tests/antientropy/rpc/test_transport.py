@@ -236,7 +236,7 @@ async def test_failure_of_an_abandoned_call_is_not_logged(harness: Harness, capl
     await asyncio.wait([call_task])
     del call_task
     await wait_until(lambda: harness.echo.cancel_count == 1)
-    await wait_until(lambda: not any("_wrap_awaitable" in repr(task) for task in asyncio.all_tasks()))
+    await wait_until(lambda: not any("Channels.call" in repr(task) for task in asyncio.all_tasks()))
     gc.collect()
     assert "never retrieved" not in caplog.text
 
