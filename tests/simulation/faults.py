@@ -39,6 +39,8 @@ BURST_SIZE: Final = 20
 _IDLE_SECONDS: Final = 5.0
 #: The number of live members that ``check_live_members_are_not_replaced`` tries to replace.
 _REPLACEMENT_ATTEMPTS: Final = 4
+#: The time that it takes to wipe a disk. A node without disk and peers needs a later clock for a new generation.
+_WIPE_SECONDS: Final = 4.0
 #: The number of tenths of a second for which ``wipe`` waits until the other nodes count the wiped one as alive.
 _WIPE_WAIT_STEPS: Final = 100
 
@@ -311,8 +313,11 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     observer = world.observers.get(machine.endpoint)
     if machine.node is None or machine.paused or observer is None or observer.engine.stopped:
         return
-    state = observer.engine.state
-    state.purge_tombstones(int(state.table.states_version[state.local_slot]))
+    state, version = observer.engine.state, observer.engine.local.next_version()
+    if state.signatures is None:
+        state.purge_tombstones(int(state.table.states_version[state.local_slot]))
+    elif version is not None and not state.table.is_stopped[state.local_slot] and state.purge_tombstones(version):
+        state.publish({}, version, {})  # As in a real purge, because the signature covers tombstones.
     observer.record_local_slot()
 
 
@@ -458,6 +463,7 @@ async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> 
     clients = Clients(world, world.rows)
     key, lagging = await clients.put_on_bare_majority(machine, rng)
     await machine.crash()
+    await asyncio.sleep(_WIPE_SECONDS)
     if machine.is_idle and machine not in world.retired and _do_others_have_all_rows(world, machine):
         host_id = machine.host_id
         machine.reset_as_new_node()
@@ -472,11 +478,19 @@ async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> 
     world.network.cut_off([machine.endpoint], others, "both", heal=True)
     await world.revive(machine)
     for _ in range(_WIPE_WAIT_STEPS):
-        if all(other.member is not None and other.member.is_alive(machine.endpoint) for other in lagging):
+        if all(_is_alive_at(other, machine) and _is_alive_at(machine, other) for other in lagging):
             break
         await asyncio.sleep(0.1)
     await asyncio.sleep(rng.choice([0.0, 1.0]))
     await clients.read_through([*lagging, machine], key, rng)
+
+
+def _is_alive_at(observer: Machine, machine: Machine) -> bool:
+    """Return True if ``observer`` considers the current run of the node on ``machine`` alive."""
+    if observer.member is None or machine.member is None:
+        return False
+    view = observer.member.member(machine.endpoint)
+    return view is not None and view.alive and view.generation == machine.member.generation
 
 
 def _do_others_have_all_rows(world: World, machine: Machine) -> bool:
