@@ -24,6 +24,7 @@ from gossiper_tools.kvstore.limits import LOCAL_NODES_MAX
 from peerkit.cli import (
     CommandGroup,
     configure_logging,
+    escape_lines,
     format_examples,
     log_options,
     output_option,
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-#: The key under which the Click context stores the value of ``--tls``.
+#: The key under which the Click context stores the values of ``--tls`` and ``--tls-roles``.
 _TLS_CONTEXT_KEY: Final = "kvstore.tls"
 
 
@@ -58,12 +59,12 @@ consistency_option = click.option(
 )
 
 
-def _store_tls_directory(context: click.Context, _parameter: click.Parameter, directory: Path | None) -> None:
-    context.meta[_TLS_CONTEXT_KEY] = directory
+def _store_tls_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
+    context.meta.setdefault(_TLS_CONTEXT_KEY, {})[parameter.name] = value
 
 
 def node_options(command: _F) -> _F:
-    """Add the options that configure the connection to a node: ``--node``, ``--tls`` and ``--timeout``."""
+    """Add the options that configure the connection to a node: ``--node``, ``--timeout`` and those for TLS."""
     command = click.option(
         "--timeout",
         "timeout_seconds",
@@ -74,13 +75,23 @@ def node_options(command: _F) -> _F:
         help="How long to wait for each response.",
     )(command)
     command = click.option(
+        "--tls-roles",
+        metavar="URI=CLUSTER/ROLE,...",
+        default="",
+        envvar="KVSTORE_TLS_ROLES",
+        show_envvar=True,
+        expose_value=False,
+        callback=_store_tls_option,
+        help="Roles of foreign SPIFFE ids.",
+    )(command)
+    command = click.option(
         "--tls",
         type=click.Path(path_type=Path, exists=True, file_okay=False),
         metavar="DIR",
         envvar="KVSTORE_TLS",
         show_envvar=True,
         expose_value=False,
-        callback=_store_tls_directory,
+        callback=_store_tls_option,
         help="Client certificate directory, created by `gossiper tls client`.",
     )(command)
     return click.option(
@@ -99,7 +110,7 @@ def connect(node: str, timeout_seconds: float) -> KeyValueClient:
     """Create a client for the current command. Use it as a context manager."""
     from gossiper_tools.kvstore.client import KeyValueClient
 
-    return KeyValueClient(node, timeout_seconds=timeout_seconds, tls=click.get_current_context().meta[_TLS_CONTEXT_KEY])
+    return KeyValueClient(node, timeout_seconds=timeout_seconds, **click.get_current_context().meta[_TLS_CONTEXT_KEY])
 
 
 @click.group(
@@ -288,6 +299,8 @@ def get(*, key: str, consistency: str, node: str, timeout_seconds: float, output
         raise click.ClickException(f"no such key: {key}")
     if output == "json":
         print_result(output, row_to_json(row))
+    elif sys.stdout.isatty():  # Any client can store a value that would control the terminal.
+        click.echo(escape_lines(row.value.decode(errors="backslashreplace")))
     else:
         sys.stdout.buffer.write(row.value + b"\n")
 
