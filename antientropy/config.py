@@ -11,6 +11,7 @@ from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
 from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
+from peerkit.tls.identity import find_role_errors
 
 
 def make_version_formatter(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
@@ -73,6 +74,7 @@ class RepairConfig:
         repair_seconds_max: The timeout for an entire repair. A repair that exceeds it fails.
         tls: The directory that contains this node's certificate, or None to use plaintext.
         tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.
+        tls_roles: The roles of certificates whose URIs another tool chose, as ``URI=CLUSTER/ROLE`` entries.
 
     Raises:
         ConfigError: One or more settings are invalid. The error lists all of them.
@@ -112,6 +114,7 @@ class RepairConfig:
     repair_seconds_max: float = 7 * 86_400.0
     tls: Path | None = None
     tls_optional: bool = False
+    tls_roles: tuple[str, ...] = ()
 
     def credentials(self) -> Tls | None:
         """Load the TLS credentials from the ``tls`` directory.
@@ -123,7 +126,7 @@ class RepairConfig:
             ConfigError: The certificate files are missing or invalid.
         """
         try:
-            return None if self.tls is None else get_shared_tls(self.tls, self.tls_optional)
+            return None if self.tls is None else get_shared_tls(self.tls, self.tls_optional, self.tls_roles)
         except TlsError as error:
             raise ConfigError([f"tls: {error}"]) from None
 
@@ -175,5 +178,6 @@ class RepairConfig:
                 f"with purge=PurgeMode.TIME, gc_grace_seconds must be greater than propagation_delay_seconds "
                 f"({self.propagation_delay_seconds:g}), got {self.gc_grace_seconds:g}"
             )
+        problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
         if problems:
             raise ConfigError(problems)

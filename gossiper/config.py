@@ -195,8 +195,8 @@ class GossipConfig:
     allowed_networks: tuple[str, ...] = ()
     tls: Path | None = None
     tls_optional: bool = False
-    tls_roles: tuple[str, ...] = ()
     web_hosts: tuple[str, ...] = ()
+    tls_roles: tuple[str, ...] = ()
 
     # Testing
     random_seed: int | None = None

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 #: The environment variable that names the certificate directory. ``kvstore`` uses the same one.
 TLS_ENV_VAR: Final = "KVSTORE_TLS"
+TLS_ROLES_ENV_VAR: Final = "KVSTORE_TLS_ROLES"
 #: The default admin port, which is the same as Cassandra's JMX port.
 PORT_DEFAULT: Final = 7199
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
@@ -55,6 +56,7 @@ class Options:
     tls: Path | None = field(
         default_factory=lambda: Path(os.environ[TLS_ENV_VAR]) if os.environ.get(TLS_ENV_VAR) else None
     )
+    tls_roles: str = field(default_factory=lambda: os.environ.get(TLS_ROLES_ENV_VAR, ""))
     resolve_ip: bool = False
 
     def create_address_formatter(self, endpoints: Iterable[str]) -> AddressFormatter:
@@ -101,7 +103,7 @@ def connect(options: Options) -> NodeClient:
     """Create a client for the node specified by ``options``. Use it as a context manager."""
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
 
-    return NodeClient(options.host, options.port, options.timeout_seconds, options.tls)
+    return NodeClient(options.host, options.port, options.timeout_seconds, options.tls, options.tls_roles)
 
 
 def _parse_host(text: str) -> str:
@@ -159,6 +161,12 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             type=seconds,
             metavar="SECONDS",
             help=f"How long to wait for a response.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
+            **common_kwargs,
+        ),
+        click.option(
+            "--tls-roles",
+            metavar="URI=CLUSTER/ROLE,...",
+            help=f"Roles of foreign SPIFFE ids.  [env var: {TLS_ROLES_ENV_VAR}]",
             **common_kwargs,
         ),
         click.option(

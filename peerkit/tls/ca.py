@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime as dt
 import ipaddress
 import os
+import re
 import urllib.parse
 import uuid
 from collections.abc import Mapping, Sequence
@@ -32,6 +33,8 @@ CA_VALIDITY_DAYS: Final = 3650
 CERTIFICATE_VALIDITY_DAYS: Final = 365
 #: How far certificates are backdated, because the clocks of other machines may be behind.
 _CLOCK_SKEW_ALLOWANCE: Final = dt.timedelta(hours=1)
+#: A host name. A wildcard must be the entire first label, and OpenSSL requires at least two labels after it.
+_HOST_NAME_PATTERN: Final = re.compile(r"(\*\.[\w-]+\.)?[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 
 
 def create_ca(directory: Path, cluster: str, *, renew: bool = False) -> None:
@@ -90,9 +93,9 @@ def issue_certificate(
         ca_directory: The directory that contains the CA's certificate and key.
         target: The output directory, which is created if necessary. A certificate that it contains is renewed.
         role: ``node``, ``client`` or ``operator``.
-        name: The name of the holder, which is the host id for a node. Defaults to the name in the existing
+        name: The name of the holder. A node may use its name as a host id. Defaults to the name in the existing
             certificate, or to a new UUID.
-        hosts: The host names and IP addresses at which peers reach the node.
+        hosts: The host names and IP addresses at which peers reach the node. A name may start with ``*.``.
         days: The validity period in days.
 
     Returns:
@@ -153,7 +156,9 @@ def _parse_host(text: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(text))
     except ValueError:
         pass
-    if not text.isascii() or not text or set(text) & set("/:[] "):
+    if not _HOST_NAME_PATTERN.fullmatch(text):
+        if "*" in text:
+            raise TlsError(f"invalid wildcard {text!r}: expected '*.' and at least two labels, as in '*.shop.internal'")
         raise TlsError(f"{text!r} is not a host name or an IP address; specify the host without a port")
     return x509.DNSName(text.lower())
 
@@ -165,10 +170,17 @@ def _get_cluster_name(ca_certificate: x509.Certificate) -> str:
 
 
 def _read_identity(path: Path) -> Identity | None:
-    """Return the identity in a certificate file, or None if the file is missing or contains no identity."""
+    """Return the identity in a certificate file, or None if the file is missing or contains no identity.
+
+    Raises:
+        TlsError: If the file cannot be read.
+    """
     if not path.exists():
         return None
-    return read_identity(x509.load_pem_x509_certificate(path.read_bytes()).public_bytes(serialization.Encoding.DER))
+    try:
+        return read_identity(x509.load_pem_x509_certificate(path.read_bytes()).public_bytes(serialization.Encoding.DER))
+    except (OSError, ValueError):
+        raise TlsError(f"{path} is not a readable certificate; delete it, or choose another directory") from None
 
 
 def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -377,7 +377,8 @@ def _check_validities(directory: Path, path: list[x509.Certificate]) -> tuple[_V
     """Return the validity periods of the certificates in ``path``, ordered by expiry.
 
     Raises:
-        TlsError: If one of the certificates is not valid now.
+        TlsError: If one of the certificates has expired.
+        _NotYetValidError: If one of the certificates is not valid yet.
     """
     validities, now = [], time.time()
     for certificate in path:

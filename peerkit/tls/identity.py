@@ -1,14 +1,17 @@
 """Derives the identity of a certificate's holder, and decides which hosts and host ids the holder may use.
 
-The cluster, the role and the name come from the certificate's only URI, which is ``spiffe://CLUSTER/ROLE/NAME``.
+The cluster, the role and the name come from the certificate's only URI, which is ``spiffe://CLUSTER/ROLE/NAME``. URIs
+of any other form get their cluster and role from the ``tls_roles`` setting (see :func:`parse_roles`).
 """
 
 from __future__ import annotations
 
 import hashlib
 import ipaddress
+import re
 import urllib.parse
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -17,6 +20,13 @@ from typing import Final
 NODE: Final = "node"
 CLIENT: Final = "client"
 OPERATOR: Final = "operator"
+_ROLES: Final = (NODE, CLIENT, OPERATOR)
+
+#: The parsed ``tls_roles`` setting, as sorted tuples of a URI, a cluster and a role.
+RoleMap = tuple[tuple[str, str, str], ...]
+
+_NATIVE_URI_PATTERN: Final = re.compile(rf"spiffe://([^/]+)/({'|'.join(_ROLES)})/([^/]+)")
+_ROLE_ENTRY_PATTERN: Final = re.compile(rf"(spiffe://[^/\s*=]+(?:/[^/\s*=]+)+)\s*=\s*([^=]+)/({'|'.join(_ROLES)})")
 
 #: The number of hexadecimal digits at the end of a host id that bind it to a URI. They follow the UUID's variant.
 _TAG_DIGITS: Final = 15
@@ -42,11 +52,14 @@ class Identity:
         return self.uri
 
     def covers_host(self, host: str) -> bool:
-        """Return True if the certificate is valid for ``host``. A wildcard matches one label of a name, as in TLS."""
+        """Return True if the certificate is valid for ``host``.
+
+        As in OpenSSL, a wildcard matches one label of a name, and at least two labels must follow it.
+        """
         with suppress(ValueError):
             return str(ipaddress.ip_address(host.strip("[]"))) in self.hosts
         label, _, parent = host.lower().partition(".")
-        return host.lower() in self.hosts or bool(label and parent and f"*.{parent}" in self.hosts)
+        return host.lower() in self.hosts or bool(label and "." in parent and f"*.{parent}" in self.hosts)
 
     def make_host_id(self, random_id: str) -> str:
         """Return a copy of the UUID ``random_id`` whose last digits bind it to this identity."""
@@ -66,22 +79,90 @@ def format_identity_uri(*parts: str) -> str:
     return "spiffe://" + "/".join(urllib.parse.quote(part, safe="") for part in parts)
 
 
+def parse_roles(entries: str | Iterable[str]) -> RoleMap:
+    """Parse the ``tls_roles`` setting.
+
+    The cluster is part of each entry because a trust domain usually contains several clusters.
+
+    Args:
+        entries: Entries of the form ``URI=CLUSTER/ROLE``. A string may contain several, separated by commas.
+
+    Returns:
+        The mapping for :func:`read_identity`.
+
+    Raises:
+        ValueError: If an entry is malformed, a URI has two roles, or the entries name more than one cluster.
+    """
+    text = entries if isinstance(entries, str) else ",".join(entries)
+    roles: dict[str, tuple[str, str, str]] = {}
+    for entry in filter(None, map(str.strip, text.split(","))):
+        match = _ROLE_ENTRY_PATTERN.fullmatch(entry)
+        if match is None:
+            raise ValueError(
+                f"invalid entry {entry!r}: expected URI=CLUSTER/ROLE with a complete SPIFFE id and the role node, "
+                "client or operator, such as spiffe://cluster.local/ns/shop/sa/kvstore=shop/node"
+            )
+        assignment = (match[1], urllib.parse.unquote(match[2]), match[3])
+        if roles.setdefault(match[1], assignment) != assignment:
+            raise ValueError(f"{match[1]} is listed with two roles; keep one")
+    if len(clusters := {cluster for _, cluster, _ in roles.values()}) > 1:
+        raise ValueError(f"all entries must name the same cluster, got {', '.join(sorted(clusters))}")
+    return tuple(sorted(roles.values()))
+
+
+def find_role_errors(entries: Iterable[str], *, has_tls: bool, cluster: str | None = None) -> list[str]:
+    """Return the errors in the ``tls_roles`` setting of a node. If ``cluster`` is given, the entries must name it."""
+    try:
+        roles = parse_roles(entries)
+    except ValueError as error:
+        return [f"tls_roles: {error}"]
+    if roles and not has_tls:
+        return ["tls_roles: has no effect without tls; set tls too"]
+    if roles and cluster not in {None, roles[0][1]}:
+        return [f"tls_roles: the entries must name the cluster {cluster!r}, got {roles[0][1]!r}"]
+    return []
+
+
 @lru_cache(maxsize=_CACHE_SIZE)
-def read_identity(der: bytes) -> Identity | None:
-    """Return the identity in a DER certificate, or None if it has no valid one. The certificate is not verified."""
+def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
+    """Return the identity in a DER certificate, or None if it has no valid one. The certificate is not verified.
+
+    If ``roles`` is not empty, only the URIs in it have an identity. The certificate of a CA never has one.
+    """
     from cryptography import x509  # noqa: PLC0415 - an optional dependency
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat  # noqa: PLC0415
+
+    from peerkit.tls.chains import PARSE_ERRORS, is_authority  # noqa: PLC0415
 
     try:
         certificate = x509.load_der_x509_certificate(der)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
-        cluster, role, name = map(urllib.parse.unquote, uri.removeprefix("spiffe://").split("/"))
-    except (ValueError, x509.ExtensionNotFound):
+    except (*PARSE_ERRORS, x509.ExtensionNotFound):
         return None
-    if not uri.startswith("spiffe://"):
+    holder = resolve_uri(uri, roles)
+    if holder is None or is_authority(certificate):
         return None
-    hosts = (*map(str, names.get_values_for_type(x509.IPAddress)), *names.get_values_for_type(x509.DNSName))
+    # A DNS name that looks like an IP address does not make the certificate valid for that address (RFC 9525).
+    dns_names = [name for name in names.get_values_for_type(x509.DNSName) if not _is_ip_address(name)]
+    hosts = (*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names)
     key_id = f"sha256:{hashlib.sha256(key).hexdigest()}"
-    return Identity(cluster, role, name, tuple(host.lower() for host in hosts), uri, key_id)
+    return Identity(*holder, tuple(host.lower() for host in hosts), uri, key_id)
+
+
+def resolve_uri(uri: str, roles: RoleMap) -> tuple[str, str, str] | None:
+    """Return the cluster, the role and the name that ``uri`` stands for, or None if it has no role."""
+    native = _NATIVE_URI_PATTERN.fullmatch(uri)
+    name = urllib.parse.unquote(native[3]) if native else uri
+    if roles:
+        return next(((cluster, role, name) for listed_uri, cluster, role in roles if listed_uri == uri), None)
+    return (urllib.parse.unquote(native[1]), native[2], name) if native else None
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True

@@ -1,6 +1,6 @@
 """Signs data with the key of a TLS certificate, so that peers can forward the data but cannot forge or alter it.
 
-The certificate is sent along with the signature. Both are encoded in base64.
+The certificate and its intermediates (see ``peerkit.tls.chains``) are sent along with the signature, all in base64.
 """
 
 from __future__ import annotations
@@ -8,12 +8,10 @@ from __future__ import annotations
 import base64
 import json
 import time
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
 try:
-    from cryptography import x509
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec, padding
@@ -22,12 +20,11 @@ except ModuleNotFoundError as error:
         "signing with TLS requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
     ) from None
 
-from peerkit.tls.credentials import CA_FILE, CERTIFICATE_FILE, KEY_FILE, Tls, TlsFiles
-from peerkit.tls.identity import Identity, read_identity
+from peerkit.tls.chains import ChainError, get_expiry_time, verify_chain
+from peerkit.tls.credentials import CA_FILE, KEY_FILE, Tls, TlsFiles
+from peerkit.tls.identity import Identity
 
-#: How long a signature stays valid after its certificate expires. Nodes remember departed members for this long.
-EXPIRY_GRACE_SECONDS: Final = 3 * 86_400
-#: The maximum number of verified peer certificates to cache. Each uses about 2 kB.
+#: The maximum number of verified peer certificates to cache. Each uses about 2 kB, and more with intermediates.
 _CERTIFICATE_CACHE_SIZE: Final = 4096
 
 
@@ -36,7 +33,7 @@ class SignatureError(Exception):
 
 
 def get_certificate(tls: Tls) -> str:
-    """Return this process's certificate in the base64 form that accompanies its signatures."""
+    """Return this process's certificate chain in the form that accompanies its signatures."""
     return _load_key_pair(tls.current_files())[0]
 
 
@@ -64,16 +61,19 @@ def verify_signature(
         The identity of the signer.
 
     Raises:
-        SignatureError: If the signature is invalid, or if the certificate is untrusted, expired too long ago or
+        SignatureError: If the signature is invalid, or if the certificate is untrusted, revoked, expired or
             belongs to another cluster.
     """
     files = tls.current_files()
-    identity, key, expires_at = _verify_certificate(certificate, files.contents[CA_FILE])
+    der, key, expires_at = _verify_certificate(certificate, files.contents[CA_FILE])
+    identity = tls.identify(der)
+    if identity is None:
+        raise SignatureError("the signer's certificate has no role; check that tls_roles is the same on all nodes")
     seconds_since_expiry = time.time() - expires_at
     if tls.is_revoked(identity) and not historical:
         raise SignatureError(f"the certificate of {identity} has been revoked")
-    if seconds_since_expiry > EXPIRY_GRACE_SECONDS and not historical:
-        raise SignatureError(f"the certificate of {identity} expired {seconds_since_expiry / 86_400:.0f} days ago")
+    if seconds_since_expiry > 0 and not historical:
+        raise SignatureError(f"the certificate of {identity} expired {seconds_since_expiry:.0f} s ago")
     signed_data = _add_context(tls, purpose, data)
     try:
         key.verify(base64.b64decode(signature, validate=True), signed_data, *_get_signing_arguments(key))
@@ -81,6 +81,18 @@ def verify_signature(
         raise SignatureError(f"the signature does not match the certificate of {identity}") from None
     if identity.cluster != files.identity.cluster:
         raise SignatureError(f"the signer {identity} belongs to another cluster")
+    return identity
+
+
+def verify_certificate(tls: Tls, certificate: str) -> Identity:
+    """Return the identity in a certificate of this cluster, even if it has since expired or been revoked.
+
+    Raises:
+        SignatureError: If the certificate is untrusted, has no role or belongs to another cluster.
+    """
+    identity = tls.identify(_verify_certificate(certificate, tls.current_files().contents[CA_FILE])[0])
+    if identity is None or identity.cluster != tls.identity.cluster:
+        raise SignatureError(f"the certificate has no role in cluster {tls.identity.cluster!r}")
     return identity
 
 
@@ -98,28 +110,21 @@ def _get_signing_arguments(key: object) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=8)
 def _load_key_pair(files: TlsFiles) -> tuple[str, Any]:
-    """Return the base64-encoded certificate and the private key from ``files``."""
-    certificate = x509.load_pem_x509_certificate(files.contents[CERTIFICATE_FILE])
-    encoded_certificate = base64.b64encode(certificate.public_bytes(serialization.Encoding.DER)).decode()
-    return encoded_certificate, serialization.load_pem_private_key(files.contents[KEY_FILE], None)
+    """Return the encoded certificate chain and the private key from ``files``."""
+    # Loading the files has already used this key in a handshake. Validating an RSA key again would block for 0.3 s.
+    key = serialization.load_pem_private_key(files.contents[KEY_FILE], None, unsafe_skip_rsa_key_validation=True)
+    return files.encoded_chain, key
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
-def _verify_certificate(certificate: str, ca_bundle: bytes) -> tuple[Identity, Any, float]:
-    """Return the identity, the public key and the expiry time of a base64 certificate.
+def _verify_certificate(certificate: str, ca_bundle: bytes) -> tuple[bytes, Any, float]:
+    """Return the signer's DER certificate, its public key and the time at which the chain ``certificate`` expires.
 
     Raises:
-        SignatureError: If the certificate is invalid or was not issued by one of the trusted CAs.
+        SignatureError: If the chain is invalid or does not lead to one of the trusted CAs.
     """
     try:
-        der = base64.b64decode(certificate, validate=True)
-        parsed_certificate, identity = x509.load_der_x509_certificate(der), read_identity(der)
-    except ValueError:
-        identity = None
-    if identity is None:
-        raise SignatureError("the signer's certificate is missing or invalid")
-    for ca_certificate in x509.load_pem_x509_certificates(ca_bundle):
-        with suppress(InvalidSignature, ValueError, TypeError):
-            parsed_certificate.verify_directly_issued_by(ca_certificate)
-            return identity, parsed_certificate.public_key(), parsed_certificate.not_valid_after_utc.timestamp()
-    raise SignatureError(f"the certificate of {identity} was not issued by any CA in {CA_FILE}")
+        path = verify_chain(certificate, ca_bundle)
+    except ChainError as error:
+        raise SignatureError(f"the signer's certificate is invalid: {error}") from None
+    return path[0].public_bytes(serialization.Encoding.DER), path[0].public_key(), get_expiry_time(path)

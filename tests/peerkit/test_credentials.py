@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 import shutil
-import socket
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -22,19 +20,9 @@ from certificates import Authority
 import peerkit.tls.credentials
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
-from peerkit.tls.credentials import (
-    CLIENT,
-    NODE,
-    OPERATOR,
-    PEER_USES_PLAINTEXT,
-    Identity,
-    Tls,
-    TlsError,
-    format_identity_uri,
-    get_caller_identity,
-    get_shared_tls,
-    parse_identity,
-)
+from peerkit.tls.ca import create_ca, issue_certificate
+from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
+from peerkit.tls.identity import CLIENT, NODE, OPERATOR
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 DAY_SECONDS = 86_400
@@ -76,25 +64,12 @@ async def call(endpoint: str, credentials: grpc.ChannelCredentials) -> grpc.Stat
     return grpc.StatusCode.OK
 
 
-def test_identity_is_parsed_and_hosts_are_canonical() -> None:
-    uri = format_identity_uri("my/shop", "node", "a b")
-    assert uri == "spiffe://my%2Fshop/node/a%20b"
-    identity = parse_identity(("0:0:0:0:0:0:0:1", uri, "LocalHost", "https://localhost"))
-    assert identity == Identity("my/shop", "node", "a b", ("::1", "localhost"))
-    assert str(identity) == uri
-
-
-@pytest.mark.parametrize(
-    "names", [(), ("a/b/c",), ("spiffe://a/b",), ("spiffe://a/b/c/d",), ("spiffe://a/b/c", "spiffe://a/b/d")]
-)
-def test_names_without_exactly_one_valid_identity_are_rejected(names: tuple[str, ...]) -> None:
-    assert parse_identity(names) is None
-
-
-def test_caller_identity_tolerates_missing_and_undecodable_names() -> None:
-    assert get_caller_identity(SimpleNamespace(peer_identities=lambda: None)) is None
-    context = SimpleNamespace(peer_identities=lambda: [b"spiffe://a/b/\xff"])
-    assert get_caller_identity(context) == Identity("a", "b", "\ufffd", ())
+def test_identity_is_parsed_and_hosts_are_canonical(tmp_path: Path) -> None:
+    create_ca(tmp_path, "my/shop")
+    issue_certificate(tmp_path, tmp_path / "node", "node", name="a b", hosts=["0:0:0:0:0:0:0:1", "LocalHost"])
+    identity = Tls(tmp_path / "node").identity
+    assert (identity.cluster, identity.role, identity.name) == ("my/shop", "node", "a b")
+    assert (str(identity), identity.hosts) == ("spiffe://my%2Fshop/node/a%20b", ("::1", "localhost"))
 
 
 @pytest.mark.parametrize("name", ["ca.crt", "tls.crt", "tls.key"])
@@ -140,11 +115,11 @@ def test_changed_files_are_reloaded_once_per_second(
     assert not caplog.records
     clock.now += 1
     assert tls.credentials() is credentials
-    ca.issue("node", host_id="second")
+    ca.issue("node", host="127.0.0.2")
     clock.now += 0.5
-    assert tls.identity.name == "first"
+    assert tls.identity.hosts == ("127.0.0.1",)
     clock.now += 0.5
-    assert tls.identity.name == "second"
+    assert tls.identity.hosts == ("127.0.0.2",)
     renewed = tls.credentials()
     clock.now += 1
     assert tls.credentials() is renewed is not credentials
@@ -161,16 +136,14 @@ def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
-@pytest.mark.parametrize(
-    ("days_later", "keyword"), [(15.9999, None), (16.01, "14 days"), (29, "1 days"), (31, "expired")]
-)
+@pytest.mark.parametrize(("days_later", "keyword"), [(350.9999, None), (351.01, "expires"), (366, "expired")])
 def test_expiry_is_logged_two_weeks_in_advance(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, days_later: float, keyword: str | None
 ) -> None:
-    tls = Tls(ca.issue("node", days=30))
+    tls = Tls(ca.issue("node", days=365))
     expires_at = Tls(tls.directory).current_files().expires_at
-    clock.time = lambda: expires_at - (30 - days_later) * DAY_SECONDS
-    assert tls.seconds_left == pytest.approx((30 - days_later) * DAY_SECONDS)
+    clock.time = lambda: expires_at - (365 - days_later) * DAY_SECONDS
+    assert tls.seconds_left == pytest.approx((365 - days_later) * DAY_SECONDS)
     assert len(caplog.records) == (keyword is not None)
     for record in caplog.records:
         assert record.name == Tls.__module__
@@ -207,57 +180,14 @@ async def test_server_presents_a_renewed_certificate(ca: Authority, tmp_path: Pa
     server = Tls(ca.issue("server"))
     async with serve(server) as endpoint:
         assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.OK
-        shutil.copytree(new_ca.issue("server"), server.directory, dirs_exist_ok=True)
+        shutil.copytree(new_ca.issue("server", host_id=server.identity.name), server.directory, dirs_exist_ok=True)
         clock.now += 1
         assert await call(endpoint, new_caller.credentials()) is grpc.StatusCode.OK
         assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_plaintext_is_used_only_if_tls_is_optional_and_the_peer_has_none(ca: Authority) -> None:
-    directory = ca.issue("caller")
-    required, optional = Tls(directory), Tls(directory, optional=True)
-    async with serve(None) as plaintext, serve(Tls(ca.issue("server"))) as secure:
-        assert await optional.credentials_for(plaintext) is None
-        assert await optional.credentials_for(secure) is optional.credentials()
-        assert await required.credentials_for(plaintext) is required.credentials()
-
-
-async def test_connection_failure_is_diagnosed(ca: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    tls = Tls(ca.issue("caller"))
-    foreign = Authority(tmp_path / "other").issue("server")
-    async with serve(Tls(ca.issue("server"))) as endpoint:
-        assert await asyncio.to_thread(tls.explain_failure, endpoint) == ""
-    assert not caplog.messages
-    async with serve(Tls(foreign)) as endpoint:
-        assert "issuer" in await asyncio.to_thread(tls.explain_failure, endpoint)
-        assert endpoint in caplog.text
-    async with serve(Tls(ca.issue("elsewhere", host="127.0.0.2"))) as endpoint:
-        assert "mismatch" in await asyncio.to_thread(tls.explain_failure, endpoint)
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        assert tls.explain_failure(f"127.0.0.1:{closed.getsockname()[1]}") == ""
-
-
-async def test_diagnosis_is_cached_for_ten_seconds(ca: Authority, clock: SimpleNamespace) -> None:
-    tls = Tls(ca.issue("caller"))
-    async with serve(None) as endpoint:
-        assert await asyncio.to_thread(tls.explain_failure, endpoint) == PEER_USES_PLAINTEXT
-    assert "plaintext" in PEER_USES_PLAINTEXT
-    clock.now += 10
-    assert tls.explain_failure("127.0.0.1:1") == ""
-    assert tls.explain_failure(endpoint) == PEER_USES_PLAINTEXT
-    clock.now += 0.5
-    assert tls.explain_failure(endpoint) == ""
-
-
 def test_role_names_match_existing_certificates() -> None:
     assert (NODE, CLIENT, OPERATOR) == ("node", "client", "operator")
-
-
-def test_diagnosis_of_a_silent_peer_times_out(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peerkit.tls.credentials, "_DIAGNOSIS_TIMEOUT_SECONDS", 0.01)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert Tls(ca.issue("caller")).explain_failure(f"127.0.0.1:{silent.getsockname()[1]}") == ""
 
 
 def test_handshake_callback_returns_each_new_certificate_once(

@@ -1,0 +1,489 @@
+"""Tests certificates from other authorities: chains, key types, SPIFFE ids of other forms, expiry and renewal."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import logging
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import cache
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+from commands import run_nodetool
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID
+from foreign_certificates import KeyPair, issue, issue_ca, make_key_usage, mount_secret, sign_unchecked
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from kv_nodes import InProcessNodes
+
+import antientropy
+import peerkit.tls.credentials
+from gossiper import AsyncGossiper, ConfigError, GossipConfig, limits
+from gossiper.cli.main import main as gossiper_main
+from gossiper.web import WebPage
+from gossiper_tools.kvstore import AsyncKeyValueClient
+from gossiper_tools.kvstore.cli import main as kvstore_main
+from peerkit.tls.chains import CHAIN_BYTES_MAX, INTERMEDIATES_MAX
+from peerkit.tls.credentials import Tls, TlsError
+from peerkit.tls.identity import read_identity
+from peerkit.tls.signatures import SignatureError, sign, verify_signature
+
+NODE_URI = "spiffe://shop/node/a"
+CLIENT_URI = "spiffe://shop/client/web"
+OPERATOR_URI = "spiffe://shop/operator/mallory"
+ACCOUNTS = "spiffe://cluster.local/ns/shop/sa"
+ROLES = (f"{ACCOUNTS}/kvstore=shop/node", f"{ACCOUNTS}/web=shop/client", f"{ACCOUNTS}/admin=shop/operator")
+HOUR_SECONDS = 3600
+ROOT = issue_ca("root")
+INTERMEDIATE = issue_ca("intermediate", ROOT)
+
+#: The contents of ``tls.crt`` and the only CA in ``ca.crt``.
+Files = tuple[list[KeyPair], KeyPair]
+
+
+@cache
+def get_rsa_key(bits: int) -> rsa.RSAPrivateKey:
+    return rsa.generate_private_key(65537, bits)
+
+
+def make_files(issuer: KeyPair = ROOT, **options: Any) -> Files:
+    return [issue(issuer, NODE_URI, **options)], issuer
+
+
+def make_chain(length: int, key: Any = None, uri: str = NODE_URI) -> Files:
+    """Return a certificate that has ``length`` intermediates, all of which use ``key`` if it is given."""
+    chain = [root := issue_ca("root", key=key)]
+    for index in range(length):
+        chain.insert(0, issue_ca(f"intermediate {index}", chain[0], key=key))
+    return [issue(chain[0], uri, key=key), *chain[:-1]], root
+
+
+def make_chain_below(intermediate: KeyPair, *others: KeyPair, **options: Any) -> Files:
+    return [issue(intermediate, OPERATOR_URI, **options), intermediate, *others], ROOT
+
+
+def make_config(directory: Path, *seeds: AsyncGossiper, **settings: Any) -> GossipConfig:
+    endpoints = tuple(seed.endpoint for seed in seeds)
+    return GossipConfig(
+        cluster_name="shop", listen="127.0.0.1:0", seeds=endpoints, interval_seconds=0.1, tls=directory, **settings
+    )
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Let the credentials see the time ``clock.hours`` from now, and check for new files on every use."""
+    fake = SimpleNamespace(hours=0.0, monotonic=time.monotonic)
+    fake.time = lambda: time.time() + fake.hours * HOUR_SECONDS
+    monkeypatch.setattr(peerkit.tls.credentials, "time", fake)
+    monkeypatch.setattr(peerkit.tls.credentials, "_RELOAD_INTERVAL_SECONDS", 0.0)
+    return fake
+
+
+@pytest.fixture
+def verifier(tmp_path: Path) -> Tls:
+    return Tls(mount_secret(tmp_path / "verifier", *make_files()))
+
+
+# -- what works, and what is rejected at the start ---------------------------------------------------------------------
+
+SUPPORTED: dict[str, Callable[[], Files]] = {
+    "P-384": lambda: make_files(key=ec.generate_private_key(ec.SECP384R1())),
+    "P-521 CA": lambda: make_files(issue_ca("root", key=ec.generate_private_key(ec.SECP521R1()))),
+    "RSA with a PSS signature": lambda: make_files(
+        issue_ca("root", key=get_rsa_key(2048)),
+        key=get_rsa_key(2048),
+        rsa_padding=padding.PSS(padding.MGF1(hashes.SHA256()), 32),
+    ),
+    "intermediate": lambda: make_chain(1),
+    "intermediate and root": lambda: ([issue(INTERMEDIATE, NODE_URI), INTERMEDIATE, ROOT], ROOT),
+    "intermediate as the trusted CA": lambda: make_files(INTERMEDIATE),
+    "longest RSA-4096 chain": lambda: make_chain(INTERMEDIATES_MAX, get_rsa_key(4096)),
+}
+
+
+@pytest.mark.parametrize("kind", SUPPORTED)
+async def test_members_with_foreign_certificates_exchange_signed_statements(tmp_path: Path, kind: str) -> None:
+    directory = mount_secret(tmp_path / "tls", *SUPPORTED[kind]())
+    async with AsyncGossiper(make_config(directory)) as a, AsyncGossiper(make_config(directory, a)) as b:
+        await b.publish({"color": "red"})
+        await wait_until(lambda: (view := a.member(b.endpoint)) and view.alive and view.get("color") == "red")
+
+
+async def test_longest_chains_can_sign_orders_and_revocations(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (leaf, *intermediates), root = make_chain(INTERMEDIATES_MAX, get_rsa_key(4096))
+    operator_leaf = issue(intermediates[0], OPERATOR_URI, key=get_rsa_key(4096))
+    node, operator, client = (
+        mount_secret(tmp_path / name, [pair, *intermediates], root)
+        for name, pair in (("node", leaf), ("operator", operator_leaf), ("web", issue(intermediates[0], CLIENT_URI)))
+    )
+    async with InProcessNodes(tmp_path) as nodes:
+        cluster = await nodes.start_cluster("a", "b", "c", cluster_name="shop", tls=node)
+        a, b, c = (one.gossiper for one in cluster)
+        endpoint, host_id = c.endpoint, c.host_id
+        await nodes.stop("c")
+        await wait_until(lambda: not a.is_alive(endpoint))
+        port = nodes.get_address("a", "admin").rpartition(":")[2]
+        for command in (["removenode", host_id], ["revoke", str(client)]):
+            result = await run_nodetool(capsys, f"--tls={operator}", *command, port=port)
+            assert result.status == 0, result
+        await wait_until(lambda: (view := b.member(endpoint)) is None or view.status == "removed")
+
+
+CLIENT_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
+SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
+UNSUPPORTED: dict[str, tuple[Callable[[], Files], str]] = {
+    "Ed25519": (lambda: make_files(key=ed25519.Ed25519PrivateKey.generate()), "Ed25519"),
+    "Ed25519 CA": (lambda: make_files(issue_ca("root", key=ed25519.Ed25519PrivateKey.generate())), "a CA must use"),
+    "P-521": (lambda: make_files(key=ec.generate_private_key(ec.SECP521R1())), "secp521r1"),
+    "RSA-1024": (lambda: make_files(key=get_rsa_key(1024)), "RSA-1024"),
+    "RSA-1024 CA": (lambda: make_files(issue_ca("root", key=get_rsa_key(1024))), "weak"),
+    "no server auth": (lambda: make_files(extensions=[CLIENT_ONLY]), "server auth"),
+    "no client auth": (lambda: make_files(extensions=[SERVER_ONLY]), "client auth"),
+    "no digital signature": (lambda: make_files(extensions=[make_key_usage("key_agreement")]), "digital signature"),
+    "not yet valid": (lambda: make_files(hours=(1, 2)), "not valid before"),
+    "expired": (lambda: make_files(hours=(-2, -1)), "expired"),
+    "expired CA": (lambda: make_files(issue_ca("old", hours=(-9, -1)), hours=(-2, 9)), "CN=old.*expired"),
+    "CA": (lambda: make_files(is_ca=True), "CA certificate"),
+    "two URIs": (lambda: ([issue(ROOT, NODE_URI, "https://shop")], ROOT), "one URI"),
+    "no URI": (lambda: ([issue(ROOT)], ROOT), "one URI"),
+    "unmapped id": (lambda: ([issue(ROOT, f"{ACCOUNTS}/kvstore")], ROOT), "tls_roles"),
+    "missing intermediate": (lambda: ([issue(INTERMEDIATE, NODE_URI)], ROOT), "intermediate"),
+    "too many intermediates": (lambda: make_chain(INTERMEDIATES_MAX + 1), "too long"),
+}
+
+
+@pytest.mark.parametrize("kind", UNSUPPORTED)
+async def test_unusable_certificate_is_rejected_at_the_start_in_one_line(tmp_path: Path, kind: str) -> None:
+    make, keyword = UNSUPPORTED[kind]
+    with pytest.raises(ConfigError, match=keyword) as error:
+        async with AsyncGossiper(make_config(mount_secret(tmp_path / "tls", *make()))):
+            pass
+    (problem,) = error.value.problems
+    assert "\n" not in problem
+    assert len(problem.replace(str(tmp_path), "")) < 250
+
+
+def test_encrypted_key_is_rejected(verifier: Tls) -> None:
+    path = verifier.directory / "tls.key"
+    key = serialization.load_pem_private_key(path.read_bytes(), None)
+    encryption = serialization.BestAvailableEncryption(b"secret")
+    path.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption))
+    with pytest.raises(TlsError, match=r"tls\.key is encrypted"):
+        Tls(verifier.directory)
+
+
+def test_longest_chains_fit_into_an_endpoint_state() -> None:
+    signed_bytes_max = CHAIN_BYTES_MAX + limits.SIGNATURE_BYTES_MAX
+    assert signed_bytes_max < limits.VALUE_BYTES_MAX
+    assert limits.VALUE_BYTES_MAX + 2 * signed_bytes_max < limits.MANAGED_STATES_BYTES_MAX
+
+
+# -- chains that accompany signatures ----------------------------------------------------------------------------------
+
+
+def constrain(name: x509.GeneralName) -> KeyPair:
+    return issue_ca("constrained", ROOT, extensions=[x509.NameConstraints([name], None)])
+
+
+LAST_CA = issue_ca("last", ROOT, path_length=0)
+INVALID_CHAINS: dict[str, Callable[[], Files]] = {
+    "leaf as issuer": lambda: make_chain_below(issue(ROOT, NODE_URI, subject="CN=node")),
+    "issuer may not sign certificates": lambda: make_chain_below(
+        issue_ca("signer", ROOT, extensions=[make_key_usage("digital_signature")])
+    ),
+    "path length": lambda: make_chain_below(issue_ca("below", LAST_CA), LAST_CA),
+    "host constraint": lambda: make_chain_below(constrain(x509.DNSName("a.test")), hosts=[x509.DNSName("b.test")]),
+    "URI constraint": lambda: make_chain_below(constrain(x509.UniformResourceIdentifier("bank"))),
+    "forged intermediate": lambda: make_chain_below(issue_ca("intermediate", issue_ca("root"))),
+    "forged root in the chain": lambda: make_chain_below(issue_ca("root")),
+    "unrelated intermediate": lambda: ([issue(issue_ca("intermediate"), OPERATOR_URI), INTERMEDIATE], ROOT),
+    "issued after the intermediate expired": lambda: make_chain_below(issue_ca("old", ROOT, hours=(-9, -8))),
+    "padded with intermediates": lambda: make_chain_below(*[INTERMEDIATE] * (INTERMEDIATES_MAX + 1)),
+    "too large": lambda: make_chain_below(INTERMEDIATE, hosts=[x509.DNSName("a" * 60 + ".test")] * 100),
+    "CA as signer": lambda: make_chain_below(INTERMEDIATE, is_ca=True),
+}
+
+
+@pytest.mark.parametrize("kind", INVALID_CHAINS)
+def test_signature_with_an_invalid_chain_is_rejected(verifier: Tls, kind: str) -> None:
+    valid_chain = make_chain_below(constrain(x509.DNSName("a.test")), hosts=[x509.DNSName("a.test")])[0]
+    assert verify_signature(verifier, "p", *sign_unchecked(valid_chain, "shop", "p", b""), b"").uri == OPERATOR_URI
+    signed = sign_unchecked(INVALID_CHAINS[kind]()[0], "shop", "p", b"")
+    for historical in (False, True):
+        with pytest.raises(SignatureError):
+            verify_signature(verifier, "p", *signed, b"", historical=historical)
+
+
+def test_signature_expires_with_its_intermediate_unless_it_is_historical(verifier: Tls) -> None:
+    chain, _ = make_chain_below(issue_ca("old", ROOT, hours=(-900, -800)), hours=(-850, 24))
+    signed = sign_unchecked(chain, "shop", "p", b"")
+    with pytest.raises(SignatureError, match="expired"):
+        verify_signature(verifier, "p", *signed, b"")
+    assert verify_signature(verifier, "p", *signed, b"", historical=True).uri == OPERATOR_URI
+
+
+def test_ca_that_was_renewed_with_the_same_key_is_preferred(tmp_path: Path) -> None:
+    old = issue_ca("root", hours=(-900, -1))
+    chain, renewed = [issue(old, NODE_URI, hours=(-800, 24))], issue_ca("root", key=old.key, hours=(-2, 900))
+    assert not Tls(mount_secret(tmp_path / "tls", chain, old, renewed)).rejection_reason
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # cryptography warns about some malformed fields.
+def test_corrupt_chain_raises_only_signature_errors(verifier: Tls) -> None:
+    chain, rng = make_chain_below(INTERMEDIATE)[0], Random(1)
+    signature = sign_unchecked(chain, "shop", "p", b"")[1]
+    for _ in range(1500):
+        parts = [bytearray(pair.der) for pair in chain]
+        part = rng.choice(parts)
+        part[rng.randrange(len(part) - 80)] ^= 1 << rng.randrange(8)
+        verifier.identify(bytes(part))
+        with pytest.raises(SignatureError):
+            verify_signature(verifier, "p", b",".join(map(base64.b64encode, parts)).decode(), signature, b"")
+
+
+# -- roles -------------------------------------------------------------------------------------------------------------
+
+
+def test_only_the_single_uri_confers_a_role() -> None:
+    for pair in (
+        issue(ROOT, subject=f"CN={OPERATOR_URI}", hosts=()),
+        issue(ROOT, hosts=[x509.DNSName(OPERATOR_URI)]),
+        issue(ROOT, hosts=[x509.RFC822Name(OPERATOR_URI)]),
+        issue(ROOT, OPERATOR_URI, NODE_URI),
+        issue(ROOT, f"{OPERATOR_URI}/more"),
+        issue(ROOT, "spiffe://shop/ns/default"),
+    ):
+        assert read_identity(pair.der) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "host", "is_covered"),
+    [
+        ("*.shop.svc", "A.shop.svc", True),
+        ("*.shop.svc", "shop.svc", False),
+        ("*.shop.svc", "a.b.shop.svc", False),
+        ("*.shop", "a.shop", False),
+        ("127.0.0.1", "127.0.0.1", False),
+        ("*.0.0.1", "127.0.0.1", False),
+    ],
+)
+def test_host_names_are_matched_as_openssl_matches_them(tmp_path: Path, name: str, host: str, is_covered: bool) -> None:
+    directory = mount_secret(tmp_path / "tls", *make_files(hosts=[x509.DNSName(name)]))
+    assert Tls(directory).identity.covers_host(host) is is_covered
+    client_context, server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client_context.load_verify_locations(directory / "ca.crt")
+    server_context.load_cert_chain(directory / "tls.crt", directory / "tls.key")
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_context.wrap_bio(to_client, to_server, server_hostname=host)
+    with nullcontext() if is_covered else pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
+        for side in (client, server_context.wrap_bio(to_server, to_client, server_side=True), client):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+
+
+def mount_account(directory: Path, account: str) -> Path:
+    return mount_secret(directory / account, [issue(INTERMEDIATE, f"{ACCOUNTS}/{account}"), INTERMEDIATE], ROOT)
+
+
+def test_ids_that_are_not_in_tls_roles_get_no_role(tmp_path: Path) -> None:
+    tls = Tls(mount_account(tmp_path, "kvstore"), roles=ROLES)
+    assert (tls.identity.cluster, tls.identity.role) == ("shop", "node")
+    for uri in (f"{ACCOUNTS}/admin2", f"{ACCOUNTS}/admin/x", "spiffe://other.local/ns/shop/sa/admin", OPERATOR_URI):
+        pair = issue(ROOT, uri)
+        assert tls.identify(pair.der) is None
+        with pytest.raises(SignatureError, match="no role"):
+            verify_signature(tls, "p", *sign_unchecked([pair], "shop", "p", b""), b"")
+
+
+def test_clusters_in_one_trust_domain_do_not_accept_each_others_signatures(tmp_path: Path) -> None:
+    """One service account is the operator of both clusters."""
+    admin, node = mount_account(tmp_path, "admin"), mount_account(tmp_path, "kvstore")
+    signed = sign(Tls(admin, roles=ROLES), "p", b"")
+    assert verify_signature(Tls(node, roles=ROLES), "p", *signed, b"").role == "operator"
+    with pytest.raises(SignatureError):
+        verify_signature(Tls(node, roles=[entry.replace("=shop/", "=bank/") for entry in ROLES]), "p", *signed, b"")
+
+
+@pytest.mark.parametrize(
+    ("roles", "keyword"),
+    [
+        ((f"{ACCOUNTS}/a=node",), "URI=CLUSTER/ROLE"),
+        ((f"{ACCOUNTS}/a=shop/root",), "URI=CLUSTER/ROLE"),
+        ((f"{ACCOUNTS}/*=shop/node",), "complete"),
+        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/a=shop/operator"), "two roles"),
+        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/b=bank/node"), "same cluster"),
+    ],
+)
+def test_invalid_tls_roles_are_rejected(tmp_path: Path, roles: tuple[str, ...], keyword: str) -> None:
+    with pytest.raises(ConfigError, match=keyword):
+        make_config(tmp_path, tls_roles=roles)
+    with pytest.raises(antientropy.ConfigError, match=keyword):
+        antientropy.RepairConfig(tls=tmp_path, tls_roles=roles)
+    with pytest.raises(TlsError, match=keyword):
+        Tls(tmp_path, roles=roles)
+
+
+def test_tls_roles_require_tls_and_the_same_cluster(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="without tls"):
+        GossipConfig(cluster_name="shop", listen="127.0.0.1:0", tls_roles=ROLES)
+    with pytest.raises(ConfigError, match="'bank'"):
+        GossipConfig(cluster_name="bank", listen="127.0.0.1:0", tls=tmp_path, tls_roles=ROLES)
+
+
+async def test_store_runs_with_the_ids_of_service_accounts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, web, admin, other = (mount_account(tmp_path, name) for name in ("kvstore", "web", "admin", "other"))
+    async with InProcessNodes(tmp_path) as nodes:
+        await nodes.start_cluster("a", "b", cluster_name="shop", tls=node, tls_roles=ROLES)
+        clients, port = nodes.get_address("a", "clients"), nodes.get_address("a", "admin").rpartition(":")[2]
+        async with AsyncKeyValueClient(clients, tls=web, tls_roles=ROLES) as client:
+            await client.put(b"city", b"Paris")
+
+        async def run_get(directory: Path, *options: str) -> int:
+            return await asyncio.to_thread(
+                kvstore_main, ["get", "city", f"--node={clients}", f"--tls={directory}", *options]
+            )
+
+        result = await run_nodetool(capsys, f"--tls={admin}", f"--tls-roles={','.join(ROLES)}", "status", port=port)
+        assert result.status == 0, result
+        monkeypatch.setenv("KVSTORE_TLS_ROLES", ",".join(ROLES))
+        assert (await run_get(web), capsys.readouterr().out) == (0, "Paris\n")
+        assert await run_get(other, f"--tls-roles={ROLES[0]},{ACCOUNTS}/other=shop/client") != 0
+        assert "Paris" not in capsys.readouterr().out
+        assert (await run_nodetool(capsys, f"--tls={admin}", "repair", port=port)).status == 0
+        assert (await run_nodetool(capsys, f"--tls={web}", "status", port=port)).status != 0
+
+
+# -- expiry and renewal ------------------------------------------------------------------------------------------------
+
+
+def request_page(member: AsyncGossiper, path: str) -> tuple[str, str]:
+    statuses: list[str] = []
+    environ = {"PATH_INFO": path, "REQUEST_METHOD": "GET", "HTTP_HOST": "127.0.0.1"}
+    start_response: Any = lambda status, _: statuses.append(status)  # noqa: E731
+    body = b"".join(WebPage(member)(environ, start_response))
+    return statuses[0][:3], body.decode()
+
+
+@pytest.mark.parametrize("expiring", ["certificate", "intermediate", "root"])
+async def test_member_is_not_ready_from_expiry_until_renewal(
+    tmp_path: Path, clock: SimpleNamespace, capsys: pytest.CaptureFixture[str], expiring: str
+) -> None:
+    hours = {"certificate": (-1, 24), "intermediate": (-1, 24), "root": (-1, 24), expiring: (-1, 1)}
+    root = issue_ca("root", hours=hours["root"])
+    intermediate = issue_ca("intermediate", root, hours=hours["intermediate"])
+    leaf = issue(intermediate, NODE_URI, hours=hours["certificate"])
+    directory = mount_secret(tmp_path / "tls", [leaf, intermediate], root)
+    # The root is renewed with the same key, so that the operator's certificate stays valid.
+    new_root = issue_ca("root", key=root.key)
+    operator = mount_secret(tmp_path / "operator", [issue(new_root, OPERATOR_URI)], new_root)
+    async with InProcessNodes(tmp_path) as nodes:
+        member = (await nodes.start("a", cluster_name="shop", tls=directory)).gossiper
+        port = nodes.get_address("a", "admin").rpartition(":")[2]
+
+        async def get_reports() -> tuple[list[bool], list[str]]:
+            """Return the readiness and the reason according to each interface."""
+            async with grpc.aio.secure_channel(nodes.get_address("a", "clients"), Tls(operator).credentials()) as link:
+                stub: Any = health_pb2_grpc.HealthStub(link)
+                health = await stub.Check(health_pb2.HealthCheckRequest(), timeout=20)
+            info = (await run_nodetool(capsys, f"--tls={operator}", "info", "--output=json", port=port)).json
+            status, body = await asyncio.to_thread(request_page, member, "/readyz")
+            verdicts = [health.status == health_pb2.HealthCheckResponse.SERVING, info["serving"], status == "200"]
+            return verdicts, [member.not_ready_reason(), info["health_reason"], body]
+
+        await wait_until(lambda: not member.not_ready_reason())
+        clock.hours = 2
+        verdicts, reasons = await get_reports()
+        assert not any(verdicts)
+        assert all(expiring in reason.replace(str(tmp_path), "") and "expired at" in reason for reason in reasons)
+        assert (await asyncio.to_thread(request_page, member, "/healthz"))[0] == "200"  # A restart would not help.
+        mount_secret(directory, *make_files(new_root))
+        assert all((await get_reports())[0])
+
+
+async def test_member_with_a_revoked_certificate_is_not_ready(tmp_path: Path) -> None:
+    async with AsyncGossiper(make_config(mount_secret(tmp_path / "tls", *make_files()))) as member:
+        tls = member.config.credentials()
+        assert tls is not None
+        tls.revoke([tls.identity.key_id])
+        assert "revoked" in member.not_ready_reason()
+
+
+@pytest.mark.parametrize("uri", ["spiffe://shop/node/b", "spiffe://bank/node/a", "spiffe://shop/operator/a"])
+def test_renewal_for_another_uri_is_rejected(
+    verifier: Tls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, uri: str
+) -> None:
+    mount_secret(verifier.directory, [issue(ROOT, uri, hours=(-1, 48))], ROOT)
+    assert verifier.identity.uri == verifier.identity.uri == NODE_URI
+    (message,) = caplog.messages
+    assert uri in message
+    clock.hours = 25
+    assert uri in verifier.rejection_reason
+
+
+def test_renewal_from_an_issuer_whose_clock_is_ahead_is_loaded_once_it_is_valid(
+    verifier: Tls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+) -> None:
+    old_key_id = verifier.identity.key_id
+    mount_secret(verifier.directory, *make_files(hours=(0, 24)))
+    clock.hours = -0.1
+    assert verifier.identity.key_id == verifier.identity.key_id == old_key_id
+    assert len(caplog.records) == 1
+    clock.hours = 0
+    assert verifier.identity.key_id != old_key_id
+
+
+@pytest.mark.parametrize("lifetime_hours", [1, 24, 90 * 24])
+def test_certificate_that_is_renewed_on_schedule_causes_no_warning(
+    tmp_path: Path, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, lifetime_hours: int
+) -> None:
+    root = issue_ca("root", hours=(-1, 87_600))
+    tls = Tls(mount_secret(tmp_path / "tls", *make_files(root, hours=(0, lifetime_hours))))
+    for fraction, levels in ((0.8, []), (0.95, [logging.WARNING]), (0.96, [logging.WARNING])):
+        clock.hours = fraction * lifetime_hours
+        assert not tls.rejection_reason
+        assert [record.levelno for record in caplog.records] == levels
+
+
+# -- gossiper tls node -------------------------------------------------------------------------------------------------
+
+
+def test_node_certificate_can_have_a_wildcard_and_a_new_identity(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def issue_node(*arguments: str) -> Tls:
+        capsys.readouterr()
+        assert gossiper_main(["tls", "node", "*.shop.internal", "--output=json", *arguments]) == 0
+        return Tls(Path(json.loads(capsys.readouterr().out)["directory"]))
+
+    monkeypatch.chdir(tmp_path)
+    assert gossiper_main(["tls", "init", "shop"]) == 0
+    first = issue_node()
+    identity = first.identity
+    assert identity.covers_host("db-1.shop.internal")
+    first.revoke([identity.uri, identity.key_id])
+    assert first.is_revoked(issue_node().identity)
+    assert not first.is_revoked(issue_node("--new").identity)
+    assert issue_node("--host-id", identity.name.upper()).identity.can_use_host_id(identity.name)
+    for arguments in (["*.shop"], ["a*.shop.internal"], [".."], ["a", "--new", "--host-id", identity.name]):
+        assert gossiper_main(["tls", "node", *arguments]) != 0
