@@ -1,4 +1,5 @@
 # Runs three nodes from the image that deploy/Dockerfile builds: kubectl apply -f deploy/kubernetes.yaml
+# That uses plaintext. For TLS, see kustomization.yaml.
 apiVersion: v1
 kind: Service
 metadata:
@@ -58,16 +59,18 @@ spec:
             - serve
             - --data-dir=/data
             - --listen-peers=0.0.0.0:7000
-            - --advertise=$(POD_NAME).kvstore:7000
+            - --advertise=$(POD_NAME).kvstore.$(POD_NAMESPACE).svc:7000
             - --seeds=dns:kvstore:7000
             - --listen-clients=0.0.0.0:9042
-            - --advertise-clients=$(POD_NAME).kvstore:9042
+            - --advertise-clients=$(POD_NAME).kvstore.$(POD_NAMESPACE).svc:9042
             - --listen-web=0.0.0.0:7300
             - --replication-factor=3
             - --log-format=json
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
           ports:
             - {name: peers, containerPort: 7000}
             - {name: clients, containerPort: 9042}

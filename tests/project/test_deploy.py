@@ -54,12 +54,13 @@ def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     service = MANIFESTS["Service"]
-    config = parse_serve_command([word.replace("$(POD_NAME)", "kvstore-1") for word in CONTAINER["args"]], monkeypatch)
+    argv = [word.replace("$(POD_NAME)", "kvstore-1").replace("$(POD_NAMESPACE)", "shop") for word in CONTAINER["args"]]
+    config = parse_serve_command(argv, monkeypatch)
     name, ports = service["metadata"]["name"], {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
     assert ports == {port["name"]: port["port"] for port in service["spec"]["ports"]}
     listeners = {"peers": config.listen_peers, "clients": config.listen_clients, "web": config.listen_web or ""}
     assert ports == {key: parse_endpoint(endpoint)[1] for key, endpoint in listeners.items()}
-    assert config.advertise == f"kvstore-1.{name}:{ports['peers']}"
+    assert config.advertise == f"kvstore-1.{name}.shop.svc:{ports['peers']}"
     assert list(parse_entries(config.seeds)) == [f"dns:{name}:{ports['peers']}"]
     assert config.replication_factor == MANIFESTS["StatefulSet"]["spec"]["replicas"]
     assert POD["terminationGracePeriodSeconds"] > 2 * config.shutdown_grace_seconds

@@ -1,0 +1,44 @@
+"""Checks that the cert-manager manifests in deploy/ give the pods of deploy/kubernetes.yaml a working TLS setup."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+
+import kubernetes_pods
+import kubernetes_validate
+import pytest
+import yaml
+from kubernetes_pods import CERTIFICATES, DEPLOY, MANIFESTS, NAMESPACE
+
+ISOLATE = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--kill-child"]
+
+
+def test_patched_stateful_set_is_valid_and_mounts_only_the_node_certificate() -> None:
+    stateful_set = MANIFESTS["StatefulSet", "kvstore"]
+    kubernetes_validate.validate(stateful_set, "1.31", strict=True)
+    (volume,) = stateful_set["spec"]["template"]["spec"]["volumes"]
+    assert CERTIFICATES[volume["secret"]["secretName"]]["uris"] == ["spiffe://kvstore/node/kvstore"]
+
+
+@pytest.mark.skipif(shutil.which("kustomize") is None, reason="kustomize is not installed")
+def test_kustomize_builds_the_same_manifests_in_any_namespace() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        shutil.copytree(DEPLOY, directory, dirs_exist_ok=True)
+        subprocess.run(["kustomize", "edit", "set", "namespace", "shop"], cwd=directory, check=True)
+        built = yaml.safe_load_all(subprocess.check_output(["kustomize", "build", directory]))
+    specs = {(manifest["kind"], manifest["metadata"]["name"]): manifest["spec"] for manifest in built}
+    assert specs == {
+        key: json.loads(json.dumps(manifest["spec"]).replace(f".{NAMESPACE}.", ".shop."))
+        for key, manifest in MANIFESTS.items()
+    }
+
+
+def test_pods_with_one_secret_form_a_cluster_and_survive_its_renewal() -> None:
+    if not all(map(shutil.which, ("unshare", "ip"))) or subprocess.run([*ISOLATE, "true"], check=False).returncode:
+        pytest.skip("this machine cannot create network and mount namespaces")
+    with tempfile.TemporaryDirectory() as directory:  # The path of a Unix socket must be short.
+        subprocess.run([*ISOLATE, sys.executable, kubernetes_pods.__file__, directory], check=True, timeout=110)
