@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import queue
 import threading
 import time
@@ -18,7 +19,6 @@ import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub, RingAdminServiceStub
-from gossiper.core.endpoints import canonical_endpoint
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
@@ -126,7 +126,7 @@ class NodeClient:
         if self._tls is None:
             return ""
         try:
-            name = name if action == "remove" else canonical_endpoint(name)
+            name = name if action == "remove" else _normalize_endpoint(name)
         except ValueError as error:
             raise NodetoolError(str(error), ExitStatus.USAGE) from None
         target = self.execute("FindRemovalTarget", name=name)
@@ -361,3 +361,13 @@ class NodeClient:
         if code in {grpc.StatusCode.ABORTED, grpc.StatusCode.FAILED_PRECONDITION}:
             raise NodetoolError(f"rejected by {node}: {details}") from None
         raise NodetoolError(f"{node} returned {code.name}: {details}") from None
+
+
+def _normalize_endpoint(text: str) -> str:
+    """Return ``text`` in the form in which nodes report an endpoint, or raise ``ValueError``."""
+    host, _, port = text.lower().rpartition(":")
+    if not (host and port.isdecimal()):
+        raise ValueError(f"invalid endpoint {text!r}: expected HOST:PORT")
+    if host.startswith("["):
+        host = f"[{ipaddress.ip_address(host.strip('[]'))}]"
+    return f"{host}:{int(port)}"
