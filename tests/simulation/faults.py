@@ -461,6 +461,8 @@ async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> 
     """
     assert isinstance(machine, StoreMachine)
     clients = Clients(world, world.rows)
+    if not _do_others_have_all_rows(world, machine):
+        return
     key, lagging = await clients.put_on_bare_majority(machine, rng)
     await machine.crash()
     await asyncio.sleep(_WIPE_SECONDS)
@@ -482,7 +484,11 @@ async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> 
             break
         await asyncio.sleep(0.1)
     await asyncio.sleep(rng.choice([0.0, 1.0]))
-    await clients.read_through([*lagging, machine], key, rng)
+    readers = [*lagging, machine]
+    sides = [one.endpoint for one in readers], [one.endpoint for one in world.machines if one not in readers]
+    world.network.cut_off(*sides, "both")
+    await clients.read_through(readers, key, rng)
+    world.network.cut_off(*sides, "both", heal=True)
 
 
 def _is_alive_at(observer: Machine, machine: Machine) -> bool:

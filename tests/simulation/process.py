@@ -123,7 +123,7 @@ class Process:
     async def cancel_tasks(self) -> None:
         """Cancel the remaining tasks and wait for them to finish."""
         current_task = asyncio.current_task()
-        while tasks := [task for task in self.tasks if task is not current_task]:
+        while tasks := [task for task in self.tasks if task is not current_task and not task.done()]:
             for task in tasks:
                 task.cancel()
             _done, pending = await asyncio.wait(tasks, timeout=_CANCEL_TIMEOUT_SECONDS)

@@ -379,7 +379,7 @@ STORE_BUGS = (
     PlantedBug(
         "the minority side of a partition cannot replace a node",
         8481,
-        "resurrected_row",
+        "lost_write",
         SourcePatch(KvStoreConfig, "gossip_config", ("not self.replace_without_majority", "False")),
         IMPATIENT_BOOTSTRAP_PATCH,
         seconds=45,
@@ -403,7 +403,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a replacement that reaches no member neither starts a cluster nor serves reads",
-        2,
+        711,
         "lost_write",
         SourcePatch(ShadowRound, "_is_replacement_pending", ("return target", "return False and target")),
         SourcePatch(
