@@ -278,6 +278,8 @@ def choose_subject_for_removal(
         return "", f"the contacted node reported the certificate of {identity}, which is not valid for this member"
     if target.alive:
         return "", "the node was alive"
+    if any(host.startswith("*") for host in identity.hosts):
+        return "", "it has a wildcard name, so other nodes may need it"
     # A host id shows which URI it was made for, even if the member's certificate is unknown.
     sharers = [
         member
@@ -295,8 +297,6 @@ def choose_subject_for_removal(
     ]
     if key_users:
         return "", f"it is shared with {format_endpoints(key_users)}"
-    if any(host.startswith("*") for host in identity.hosts):
-        return "", "it has a wildcard name, so other nodes may need it"
     return identity.key_id, ""
 
 

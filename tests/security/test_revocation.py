@@ -439,7 +439,7 @@ def test_removal_chooses_the_widest_subject_that_affects_nobody_else(tmp_path: P
     own, other = Tls(authority.issue("own")), Tls(authority.issue("other"))
     renewed = Tls(authority.issue("renewed", host_id=own.identity.name))
     named = Tls(authority.issue("named", host_id="workers"))
-    issue_certificate(authority.directory, tmp_path / "pods", "node", name="pods", hosts=["*.shop.local"])
+    issue_certificate(authority.directory, tmp_path / "pods", "node", hosts=["*.shop.local"])
     unknown = {"certificate": "", "uri": "", "key_id": ""}
     assert choose(describe(own, 1), describe(other, 2)) == own.identity.uri
     assert choose(describe(own, 1), describe(renewed, 2)) == own.identity.key_id
