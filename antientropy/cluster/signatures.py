@@ -18,7 +18,6 @@ from antientropy.cluster import codec
 from antientropy.core.roster import Member, Roster
 from antientropy.errors import PeerMessageError
 from antientropy.limits import REMOVED_MEMBERS_MAX
-from gossiper.core.endpoints import parse_endpoint
 from peerkit.tls.credentials import Tls
 from peerkit.tls.orders import verify_order
 from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_signature
@@ -108,7 +107,7 @@ class RosterSignatures:
             )
             if not signer.can_use_host_id(member.host_id):
                 error = f"it was signed by {signer}"
-            elif not signer.covers_host(parse_endpoint(member.endpoint)[0]):
+            elif not signer.covers_host(member.endpoint.rpartition(":")[0]):
                 error = f"the certificate of {signer} is not valid for that address"
             else:
                 return

@@ -60,7 +60,8 @@ async def call(address: str, *methods: str, tls: Path | None = None) -> set[str]
         grpc.aio.insecure_channel(address) if tls is None else grpc.aio.secure_channel(address, Tls(tls).credentials())
     )
     async with channel:
-        calls = [channel.unary_unary(method)(b"", timeout=TIMEOUT_SECONDS) for method in methods]
+        stubs: list[Any] = [channel.unary_unary(method) for method in methods]
+        calls = [stub(b"", timeout=TIMEOUT_SECONDS) for stub in stubs]
         return {(await call.code()).name for call in calls}
 
 
