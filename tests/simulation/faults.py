@@ -15,7 +15,6 @@ from random import Random
 from typing import Final
 
 from gossiper import DeliveryError, GossipError
-from gossiper.core.application_states import GONE_STATUSES
 from tests.simulation.clients import Clients
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
@@ -113,17 +112,17 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
         return
     for machine in sorted(world.retired, key=lambda candidate: candidate.number):
         while True:
-            gossipers = [candidate.member for candidate in core if candidate.member is not None]
-            # The machine may have been given a new host id with which it never started, so go by its address.
-            views = [(gossiper, gossiper.member(machine.endpoint)) for gossiper in gossipers]
-            leftovers = [(gossiper, view) for gossiper, view in views if view and view.status not in GONE_STATUSES]
-            leftovers = [(gossiper, view) for gossiper, view in leftovers if view.host_id]
-            if len(gossipers) == len(core) and not leftovers:
+            nodes = [other.running for other in core if isinstance(other, StoreMachine) and other.running]
+            gossipers = [node.gossiper for node in nodes if machine.endpoint in node.membership.placement().members]
+            if len(nodes) == len(core) and not gossipers:
                 break
-            for gossiper, view in leftovers[:1]:
+            # The machine may have been given a new host id with which it never started, so go by its address.
+            for gossiper in gossipers:
+                view = gossiper.member(machine.endpoint)
+                host_id = (view and view.host_id) or ""
                 with suppress(GossipError):
-                    host_id = view.host_id or ""
                     gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
+                    break
             await asyncio.sleep(1.0)
 
 
