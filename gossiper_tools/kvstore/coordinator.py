@@ -342,7 +342,7 @@ class Coordinator:
     async def _reconcile(
         self, placement: Placement, responses: Sequence[Mapping[bytes, Row]], deadline: float
     ) -> dict[bytes, Row]:
-        """Return the newest row for each key. Rows on which the replicas disagree are written back to a majority."""
+        """Return the newest row for each key. Rows that no majority has returned are written back to one."""
         newest: dict[bytes, Row] = {}
         for response in responses:
             for key, row in response.items():
@@ -350,7 +350,10 @@ class Coordinator:
                 if current is None or (row != current and row.wins_over(current)):
                     newest[key] = row
         # This includes a tombstone whose key the other replicas lack, because one that was not asked may have a value.
-        divergent_rows = [row for key, row in newest.items() if any(response.get(key) != row for response in responses)]
+        is_minority = len(responses) < placement.majority[0]  # Bootstrapping replicas were skipped.
+        divergent_rows = [
+            row for key, row in newest.items() if is_minority or any(response.get(key) != row for response in responses)
+        ]
         for rows_to_repair in _split_into_calls(divergent_rows):
             try:
                 await self._replicate(placement, rows_to_repair, deadline, is_read_repair=True)

@@ -45,7 +45,8 @@ class FakeReplica:
         self.calls.append(f"{method} {ALL.index(self.endpoint) + 1}")
         if self.gate is not None:
             await self.gate.wait()
-        if self.fault is not None:
+        is_write = method in {"apply", "repair"}  # A bootstrapping replica accepts writes.
+        if self.fault is not None and not (is_write and isinstance(self.fault, BootstrappingError)):
             raise self.fault
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
@@ -424,3 +425,12 @@ async def test_read_skips_a_bootstrapping_replica_if_the_others_overlap_every_ma
     cluster.awaiting_rows = {ONE, TWO}
     with pytest.raises(ReplicaFailureError, match="missing rows"):
         await cluster.coordinator.read(b"city", Consistency.QUORUM)
+
+
+async def test_row_that_only_a_minority_was_asked_for_reaches_a_majority(cluster: Cluster) -> None:
+    """Otherwise a failed write that was read once would disappear with the disk of that replica."""
+    cluster.endpoints, cluster.replication_factor, cluster.awaiting_rows = (ONE, TWO), 2, {TWO}
+    row = Row(b"city", version_at(NOW), b"Paris")
+    cluster.store(ONE).apply([row])
+    assert await cluster.coordinator.read(b"city", Consistency.QUORUM) == row
+    assert cluster.store(TWO).get(b"city") == row
