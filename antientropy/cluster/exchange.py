@@ -28,7 +28,7 @@ from antientropy.rpc.codec import decode_purge_watermarks, encode_purge_watermar
 from antientropy.rpc.transport import CallError
 from antientropy.service import RepairService
 from antientropy.v1 import repair_pb2 as pb
-from gossiper import ApplicationState, AsyncGossiper, EndpointView, GossipError, Status
+from gossiper import AsyncGossiper, EndpointView, GossipError, Status
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -250,12 +250,18 @@ class RosterExchange:
                 member = ring.roster.members.get(host_id)
                 if member is None or host_id == ring.host_id or member.joined > generation:
                     continue
-                proof = view.get(ApplicationState.ORDER) or view.get(CONSENT_KEY) or ""
-                removal = Roster(removed={host_id: generation}, proofs={host_id: proof})
+                order = self._gossiper.get_removal_order(view.endpoint)
+                # The state that announces a removal has a higher generation than the member that the order names.
+                removed_generation = min(generation, member.generation) if order else generation
+                proof = order or view.get(CONSENT_KEY) or ""
+                removal = Roster(removed={host_id: removed_generation}, proofs={host_id: proof})
                 roster = ring.roster.merge(removals)
                 if host_id in roster.members and not roster.find_sole_sources(host_id):
-                    with suppress(PeerMessageError):  # The member stays until the consent arrives or an operator acts.
+                    try:
                         removals = removals.merge(ring.verify(removal))
+                    except PeerMessageError as error:
+                        if gone or proof:  # Otherwise a replacement has yet to publish its consent.
+                            self._log_limiter.log(logger, logging.WARNING, host_id, "%s", error)
         return removals
 
     async def publish_consent(self, *, is_leaving: bool) -> None:

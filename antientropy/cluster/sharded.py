@@ -547,7 +547,9 @@ class ShardedNode(ReplicaNode):
             state = "is not a member" if member is None else "is alive; decommission it instead"
             raise ClusterError(f"cannot remove {host_id}: it {state}")
         if not force:
-            self._check_removal(host_id, len(replies) + 1)
+            # This node may be rejecting the replies of the members that have already removed it.
+            agreeing_ids = {peer for peer, removed in self._ring.reported_removals.items() if host_id in removed}
+            self._check_removal(host_id, len({self._ring.host_id, *replies, *agreeing_ids}))
         self._check_order(member, order)
         if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
             self.gossiper.remove(host_id, order=order)

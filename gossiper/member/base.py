@@ -467,6 +467,28 @@ class GossiperBase:
             return self._read(lambda engine: find_target_by_endpoint(engine.state, endpoint))
         return self._read(lambda engine: find_target_by_host_id(engine.state, engine.state.expand_host_id(name)))
 
+    def get_removal_order(self, endpoint: str) -> str:
+        """Look up the operator's order with which a member was removed, in order to forward it.
+
+        Args:
+            endpoint: The ``host:port`` of the member.
+
+        Returns:
+            The signed order, or an empty string if the member was not removed with one.
+
+        Raises:
+            ValueError: ``endpoint`` is invalid.
+            NotRunningError: The gossiper has not been started.
+        """
+        endpoint = arguments.check_endpoint("endpoint", endpoint)
+
+        def read(engine: GossipEngine) -> str:
+            slot = engine.state.table.find_slot(endpoint)
+            order = None if slot is None else engine.state.table.states[slot].get(ApplicationState.ORDER)
+            return "" if order is None else order.value
+
+        return self._read(read)
+
     def remove(self, host_id: str, *, order: str = "") -> str:
         """Permanently remove a dead node from the cluster.
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Authority
+from certificates import Authority, sign_removal
 from sharded_nodes import ShardedCluster, in_cluster
 
 from antientropy import ClusterError
@@ -193,6 +193,34 @@ async def test_removal_reaches_members_that_were_down_after_its_order_has_expire
     await cluster.settle()
     await secure.start(2)
     await cluster.wait_until(lambda: "removed" in (cluster[2].failure or ""))
+
+
+@in_secure_cluster
+async def test_removal_through_gossip_alone_reaches_the_roster(secure: SecureCluster) -> None:
+    cluster = secure.cluster
+    await cluster.kill(2)
+    await asyncio.sleep(10)
+    member = cluster[1].gossiper
+    member.remove(VICTIM, order=sign_removal(secure.operator, member, "remove", VICTIM, cluster.now()))
+    await cluster.settle()
+
+
+@in_secure_cluster
+async def test_removal_can_be_repeated_on_a_member_that_rejects_its_proof(secure: SecureCluster) -> None:
+    cluster = secure.cluster
+    await secure.start(4, 5, forget_seconds=30)
+    await cluster.settle()
+    await cluster.kill(2)
+    await asyncio.sleep(120)
+    tls, order = cluster[5].gossiper.config.credentials(), secure.order()
+    assert tls is not None
+    tls.revoke([secure.operator.identity.key_id])
+    repeated_order = secure.order(signer=Tls(secure.ca.issue("bob", "operator")))
+    await cluster[1].remove(VICTIM, order=order)
+    await asyncio.sleep(10)
+    assert VICTIM in cluster[5].roster.members
+    await cluster[5].remove(VICTIM, order=repeated_order)
+    await cluster.settle()
 
 
 @in_secure_cluster
