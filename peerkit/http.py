@@ -96,6 +96,7 @@ class RequestGuard:
             return reason
         is_cross_site = environ.get("HTTP_SEC_FETCH_SITE", "none") not in {"none", "same-origin"}
         is_link = environ.get("HTTP_SEC_FETCH_MODE") == "navigate"
+        is_link &= environ.get("HTTP_SEC_FETCH_DEST", "document") == "document"  # A frame navigates too.
         return "cross-site request; open this page directly" if is_cross_site and not is_link else ""
 
 
