@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL, ApplicationState
 from gossiper.core.events import EndpointAlive, EndpointRestarted, EndpointView, Event, StateChanged
 from gossiper.core.revocation import ListRejectedError, collect_subjects, compute_digest, merge_list
-from gossiper.errors import GossipError, LifecycleError, LocalStateError, TransportError
+from gossiper.errors import GossipError, JoinError, LifecycleError, LocalStateError, TransportError
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.tls.revocation import RevocationList, parse_list, verify_list
 from peerkit.tls.signatures import SignatureError, verify_certificate
@@ -33,6 +33,8 @@ logger = get_logger(__name__)
 
 #: The maximum number of peers from which a node fetches lists at startup, and in each gossip interval afterward.
 FETCHES_MAX: Final = 3
+#: The deadline of a fetch. A full list takes 40 s at 100 kbit/s.
+FETCH_TIMEOUT_SECONDS: Final = 60.0
 #: The number of intervals after which a fetch that failed is repeated.
 RETRY_INTERVALS: Final = 3
 #: The number of intervals after which a peer is called again if it replied but the difference remained.
@@ -132,15 +134,30 @@ class Revocations:
             raise LocalStateError(f"cannot load the revocations in {self._files.directory}: {error}") from None
         self._apply(self._saved_lists)
 
-    async def fetch_at_startup(self, peers: Sequence[str]) -> None:
+    async def fetch_at_startup(self, peers: Sequence[str], published_states: Iterable[str] = ()) -> None:
         """Fetch the lists of the first few ``peers``, which have replied to this node during its startup.
 
+        Args:
+            peers: The endpoints to call, in order of preference.
+            published_states: The values of ``REVOCATIONS`` that the members publish.
+
         Raises:
+            JoinError: Members have lists that this node lacks, and no peer delivered them.
             LocalStateError: The lists revoke this node's certificate.
         """
-        await asyncio.gather(*map(self._fetch_from, peers[:FETCHES_MAX]))
+        digests = {state.partition(",")[0] for state in published_states}
+        short_seconds, peers = self._config.exchange_timeout_seconds, peers[:FETCHES_MAX]
+        has_reply = any(await asyncio.gather(*(self._fetch_from(peer, short_seconds) for peer in peers)))
+        is_missing = not has_reply and not digests.issubset(self._known_digests)
+        for peer in peers:  # One at a time, because the link may be slow.
+            is_missing = is_missing and not await self._fetch_from(peer, FETCH_TIMEOUT_SECONDS)
         await self._save()
         self._check_own_certificate()
+        if is_missing:
+            raise JoinError(
+                f"cannot fetch the revoked certificates from {', '.join(peers)}, and must not serve without them; "
+                "check the network, and start again"
+            )
 
     async def submit(self, text: str) -> None:
         """Apply and save a list that an operator has just signed.
@@ -192,44 +209,54 @@ class Revocations:
         loop, interval_seconds = asyncio.get_running_loop(), self._config.interval_seconds
         published_state = ""
         retry_times: dict[tuple[str, str], float] = {}  # by peer and digest
+        fetching: dict[str, str] = {}  # the digest that each peer is being asked for
         refusal_check_at = 0.0
 
         async def fetch(peer: str, digest: str) -> None:
-            intervals = RECHECK_INTERVALS if await self._fetch_from(peer) else RETRY_INTERVALS
+            has_reply = await self._fetch_from(peer, FETCH_TIMEOUT_SECONDS)
+            if digest and not has_reply:
+                self._warn(peer, f"cannot fetch the revoked certificates from {peer}; check `nodetool revocations`")
+            intervals = RECHECK_INTERVALS if has_reply else RETRY_INTERVALS
             retry_times[peer, digest] = loop.time() + intervals * interval_seconds
+            del fetching[peer]
 
-        while True:
-            self._has_work.clear()
-            offers = {(view.endpoint, _get_digest(view)) for view in list_live_peers()}
-            offers = {offer for offer in offers if offer[1] and offer[1] not in self._known_digests}
-            for offer in retry_times.keys() - offers:
-                del retry_times[offer]
-            due_offers = sorted(offer for offer in offers if retry_times.get(offer, 0.0) <= loop.time())
-            # The choice is random, so that a peer that withholds its lists cannot be chosen every time.
-            self._rng.shuffle(due_offers)
-            peers_by_digest = {digest: peer for peer, digest in due_offers}
-            fetches = [fetch(peer, digest) for digest, peer in list(peers_by_digest.items())[:FETCHES_MAX]]
-            if self._refusing_peer and refusal_check_at <= loop.time():
-                refusal_check_at = loop.time() + RETRY_INTERVALS * interval_seconds
-                fetches.append(fetch(self._refusing_peer, ""))
-                self._refusing_peer = ""
-            await asyncio.gather(*fetches)
-            await self._save()
-            if (state := self.format_state()) != published_state:
-                with suppress(GossipError):  # Gossip is disabled.
-                    publish(state)
-                    published_state = state
-            if offers or self._refusing_peer or state != published_state or self._saved_lists != self.lists:
-                self._has_work.set()
-            await asyncio.sleep(interval_seconds if fetches or self._has_work.is_set() else 0.0)
-            await self._has_work.wait()
+        # Fetches run in the background, so that a slow peer delays no other.
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._has_work.clear()
+                offers = {(view.endpoint, _get_digest(view)) for view in list_live_peers()}
+                offers = {offer for offer in offers if offer[1] and offer[1] not in self._known_digests}
+                for offer in retry_times.keys() - offers:
+                    del retry_times[offer]
+                due_offers = sorted(offer for offer in offers if retry_times.get(offer, 0.0) <= loop.time())
+                # The choice is random, so that a peer that withholds its lists cannot be chosen every time.
+                self._rng.shuffle(due_offers)
+                peers_by_digest = {digest: peer for peer, digest in due_offers if peer not in fetching}
+                chosen = list(peers_by_digest.items())[:FETCHES_MAX]
+                if self._refusing_peer and refusal_check_at <= loop.time():
+                    refusal_check_at = loop.time() + RETRY_INTERVALS * interval_seconds
+                    chosen.append(("", self._refusing_peer))
+                    self._refusing_peer = ""
+                for digest, peer in chosen:
+                    if peer not in fetching and list(fetching.values()).count(digest) < FETCHES_MAX:
+                        fetching[peer] = digest
+                        tasks.create_task(fetch(peer, digest))
+                await self._save()
+                if (state := self.format_state()) != published_state:
+                    with suppress(GossipError):  # Gossip is disabled.
+                        publish(state)
+                        published_state = state
+                if offers or self._refusing_peer or state != published_state or self._saved_lists != self.lists:
+                    self._has_work.set()
+                await asyncio.sleep(interval_seconds if self._has_work.is_set() else 0.0)
+                await self._has_work.wait()
 
-    async def _fetch_from(self, peer: str) -> bool:
+    async def _fetch_from(self, peer: str, timeout_seconds: float) -> bool:
         """Merge the lists of ``peer``, and return False if the call failed."""
         if self._fetch is None:
             return True
         try:
-            texts = await self._fetch(peer, self._config.exchange_timeout_seconds)
+            texts = await self._fetch(peer, timeout_seconds)
         except TransportError as error:
             logger.debug("cannot fetch the revocations of %s: %s", peer, error)
             return False
@@ -300,6 +327,8 @@ class Revocations:
             if identity.uri in self._tls.revoked
             else "issue a new one with `gossiper tls node`"
         )
+        if identity.uri in self._tls.revoked and self._config.replace:
+            advice += ". That identity cannot replace a member, so remove the member with `nodetool removenode` instead"
         return f"an operator has revoked the certificate in {self._tls.directory} ({identity}); {advice}"
 
     def _check_own_certificate(self) -> None:

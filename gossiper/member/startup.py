@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -127,7 +127,7 @@ class Startup:
         except JoinError:
             await self._fetch_revocations()  # This reports the cause if the node's certificate has been revoked.
             raise
-        await self._fetch_revocations()
+        await self._fetch_revocations(shadow.list_published_values(ApplicationState.REVOCATIONS))
         now = self._clock()
         generation = _choose_generation(identity, verdict, now, self._files)
         await asyncio.to_thread(self._files.store_generation, generation, identity.host_id)
@@ -170,10 +170,10 @@ class Startup:
             raise PeerProtocolError("not_running", "this node is starting")
         return reply
 
-    async def _fetch_revocations(self) -> None:
+    async def _fetch_revocations(self, published_states: Iterable[str] = ()) -> None:
         if self._revocations is not None:
             peers = self._responsive_peers
-            await self._revocations.fetch_at_startup(sorted(peers, key=peers.__getitem__))
+            await self._revocations.fetch_at_startup(sorted(peers, key=peers.__getitem__), published_states)
 
     def _get_advertised_endpoint(self, bound_endpoint: str) -> str:
         if self._config.advertise is None:

@@ -113,7 +113,7 @@ def resolve_subject(tls: Tls, text: str, *, force: bool) -> str:
                 f"{text} has no role in cluster {tls.identity.cluster!r}; check the spelling, or use --force",
                 ExitStatus.USAGE,
             )
-        return text
+        return tls.canonicalize_subject(text)
     path = Path(text)
     try:
         path = path / CERTIFICATE_FILE if path.is_dir() else path
@@ -288,12 +288,16 @@ def choose_subject_for_removal(
     ]
     if _has_random_name(identity) and not sharers:
         return identity.uri, ""  # This includes the earlier certificates of the node, which have other keys.
+    # A member that is down may have received this certificate since it published another one.
     key_users = [
         member.endpoint
         for member in members
         if member != target
         and not member.departed
-        and (member.key_id == identity.key_id or (not member.key_id and member in sharers))
+        and (
+            member.key_id == identity.key_id
+            or (member in sharers and (not member.key_id or identity.covers_host(split_endpoint(member.endpoint)[0])))
+        )
     ]
     if key_users:
         return "", f"it is shared with {format_endpoints(key_users)}"

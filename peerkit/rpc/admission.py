@@ -57,6 +57,7 @@ _PENALIZED_HOSTS_MAX: Final = 1_000
 _CERTIFICATE_CACHE_SIZE: Final = 4_096
 #: The only method that a revoked caller may call. It returns signed lists, from which a node learns why it is rejected.
 REVOCATION_METHOD: Final = "/gossiper.v1.RevocationService/FetchRevocations"
+_EXCLUDED_REASON: Final = "the certificate of this node has been revoked; use another node"
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 _MALFORMED_STATUS: Final = grpc.StatusCode.INVALID_ARGUMENT
@@ -141,6 +142,8 @@ class Authorizer:
             try:
                 if reason := find_rejection(self._tls, certificate, self._roles, allows_revoked=allows_revoked):
                     await self._deny(context, reason)
+                if self._is_excluded() and not allows_revoked:
+                    await self._deny(context, _EXCLUDED_REASON)
                 if self._checks_issuer:
                     await self._check_issuer(context)
                 current_caller.set(certificate.identity)
@@ -148,7 +151,7 @@ class Authorizer:
             except asyncio.CancelledError:
                 if task not in self._callers:  # _cancel_call has removed it.
                     task.uncancel()
-                    await self._deny(context, find_rejection(self._tls, certificate, self._roles))
+                    await self._deny(context, find_rejection(self._tls, certificate, self._roles) or _EXCLUDED_REASON)
                 raise
             finally:
                 self._callers.pop(task, None)
@@ -158,9 +161,13 @@ class Authorizer:
     def enforce_revocations(self) -> None:
         """Abort the calls in progress of all revoked callers. This method is thread-safe."""
         for task, caller in self._callers.copy().items():
-            if self._tls.is_revoked(caller):
+            if self._tls.is_revoked(caller) or self._is_excluded():
                 with suppress(RuntimeError):  # The event loop has been closed.
                     task.get_loop().call_soon_threadsafe(self._cancel_call, task)
+
+    def _is_excluded(self) -> bool:
+        """Return True if this node is revoked. It then learns of no further revocations, so it must serve nobody."""
+        return bool(self._tls.revoked) and self._tls.is_revoked(self._tls.identity)
 
     async def _check_issuer(self, context: Any) -> None:
         properties = context.auth_context()

@@ -30,7 +30,7 @@ import grpc
 
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, format_rfc3339, get_logger
-from peerkit.tls.identity import NODE, Identity, RoleMap, parse_roles, read_identity, resolve_uri
+from peerkit.tls.identity import NODE, Identity, RoleMap, canonicalize_uri, parse_roles, read_identity, resolve_uri
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -148,10 +148,14 @@ class Tls:
         holder = resolve_uri(uri, self._roles)
         return holder is not None and holder[0] == self.identity.cluster
 
+    def canonicalize_subject(self, subject: str) -> str:
+        """Return a key id or a URI in the spelling that :class:`Identity` uses."""
+        return canonicalize_uri(subject, self._roles)
+
     def revoke(self, subjects: Iterable[str]) -> None:
         """Reject the certificates with the given key ids or URIs from now on."""
         with self._lock:
-            self.revoked = self.revoked.union(subjects)
+            self.revoked = self.revoked.union(map(self.canonicalize_subject, subjects))
             listeners = list(self._revocation_listeners)
         for listener in listeners:
             listener.enforce_revocations()

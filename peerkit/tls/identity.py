@@ -148,7 +148,13 @@ def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
     dns_names = [name for name in names.get_values_for_type(x509.DNSName) if not _is_ip_address(name)]
     hosts = (*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names)
     key_id = f"sha256:{hashlib.sha256(key).hexdigest()}"
-    return Identity(*holder, tuple(host.lower() for host in hosts), uri, key_id)
+    return Identity(*holder, tuple(host.lower() for host in hosts), canonicalize_uri(uri, roles), key_id)
+
+
+def canonicalize_uri(uri: str, roles: RoleMap) -> str:
+    """Return the one spelling of ``uri`` by which identities are compared. A name can be escaped in several ways."""
+    holder = resolve_uri(uri, roles)
+    return uri if roles or holder is None else format_identity_uri(*holder)
 
 
 def resolve_uri(uri: str, roles: RoleMap) -> tuple[str, str, str] | None:

@@ -17,10 +17,12 @@ from certificates import Authority
 from commands import CommandResult, run_nodetool
 
 from antientropy import MemoryRowStore, SchedulerSettings, ShardedNode
-from gossiper import AsyncGossiper, GossipConfig, LocalStateError
+from gossiper import AsyncGossiper, GossipConfig, JoinError, LocalStateError
 from gossiper.admin import GossipAdmin
+from gossiper.errors import TransportError
 from gossiper.member.persistence import REVOCATIONS_FILE_NAME
 from gossiper.member.revocations import Revocations
+from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import admin_pb2
 from gossiper_tools.kvstore import KeyValueClient
 from gossiper_tools.kvstore.devcluster.children import ChildError
@@ -201,6 +203,47 @@ async def test_newcomer_has_the_revocations_when_its_start_returns(
     assert get_revoked(await cluster.start("b", a)) == {WEB}
 
 
+async def test_newcomer_waits_for_slow_revocations_and_does_not_start_without_them(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a = await cluster.start("a")
+    await cluster.revoke(a, WEB)
+    await wait_until(lambda: any(view.get("REVOCATIONS") for view in a.members()))
+    fetch, needed_seconds = GrpcTransport.fetch_revocations, 10.0
+
+    async def fetch_slowly(transport: GrpcTransport, peer: str, timeout_seconds: float) -> list[str]:
+        if timeout_seconds < needed_seconds:
+            raise TransportError("timed out", reason="deadline")
+        return await fetch(transport, peer, timeout_seconds)
+
+    monkeypatch.setattr(GrpcTransport, "fetch_revocations", fetch_slowly)
+    b = await cluster.start("b", a)
+    assert get_revoked(b) == {WEB}
+    await cluster.revoke(a, APP)
+    assert get_revoked(b) == {WEB, APP}
+    needed_seconds = 1e6
+    with pytest.raises(JoinError, match="cannot fetch"):
+        await cluster.start("c", a)
+
+
+async def test_revoked_uri_matches_however_it_is_escaped(cluster: Cluster) -> None:
+    a = await cluster.start("a")
+    for name, spelling in ("bob@corp.com", "bob@corp.com"), ("eve", "%65ve"):
+        identity = Tls(cluster.authority.issue(name, "operator")).identity
+        await cluster.revoke(a, f"spiffe://shop/operator/{spelling}")
+        assert identity.uri in get_revocations(a).lists[0].subjects
+        assert "revoked" in (await cluster.nodetool(a, "status", operator=name)).err
+
+
+async def test_revoked_node_serves_nobody(cluster: Cluster) -> None:
+    """It would otherwise serve those that are revoked later, because it receives no further list."""
+    a, b = await cluster.start_all("a", "b")
+    await cluster.revoke(a, "--force", cluster.load("b").identity.uri)
+    await wait_until(lambda: "revoked" in b.not_ready_reason())
+    assert "this node has been revoked" in await cluster.call(b, "a")
+    assert "this node has been revoked" in (await cluster.nodetool(b, "status")).err
+
+
 async def test_revocation_outlives_the_certificate_of_its_signer(cluster: Cluster) -> None:
     a = await cluster.start("a")
     result = await cluster.nodetool(a, "revoke", "--force", WEB, BOB, operator="bob")
@@ -312,7 +355,7 @@ async def test_revoked_operator_cannot_revoke(cluster: Cluster, monkeypatch: pyt
     (await cluster.nodetool(a, "revoke", WEB, operator="bob")).assert_error(1, "revoked")
     text = sign_list(cluster.load("bob"), [BOB, WEB], 2**33).text
     monkeypatch.setattr(get_revocations(accomplice), "get_texts", lambda: [text])
-    assert await get_revocations(a)._fetch_from(accomplice.endpoint)
+    assert await get_revocations(a)._fetch_from(accomplice.endpoint, DEADLINE_SECONDS)
     assert get_revoked(a) == {BOB}
 
 
@@ -442,7 +485,8 @@ def test_removal_chooses_the_widest_subject_that_affects_nobody_else(tmp_path: P
     issue_certificate(authority.directory, tmp_path / "pods", "node", hosts=["*.shop.local"])
     unknown = {"certificate": "", "uri": "", "key_id": ""}
     assert choose(describe(own, 1), describe(other, 2)) == own.identity.uri
-    assert choose(describe(own, 1), describe(renewed, 2)) == own.identity.key_id
+    assert choose(describe(own, 1), describe(renewed, 2, "127.0.0.2")) == own.identity.key_id
+    assert not choose(describe(own, 1), describe(renewed, 2))  # Workers on one host may read the same directory.
     assert choose(describe(own, 1), describe(own, 2, departed=True, **unknown)) == own.identity.key_id
     assert choose(describe(named, 1)) == named.identity.key_id
     assert not choose(describe(own, 1), describe(own, 2))

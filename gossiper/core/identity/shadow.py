@@ -514,7 +514,8 @@ class ShadowRound:
             # The replacement happened in an earlier start, and the setting was left in place.
             return self._join_unless_taken(now)
         if old_node is None:
-            raise JoinError(f"cannot replace {target}: the cluster does not know it")
+            advice = ", or its state is signed under a CA that is no longer in ca.crt" if config.signatures else ""
+            raise JoinError(f"cannot replace {target}: the cluster does not know it{advice}")
         if old_node.is_gone:
             raise JoinError(
                 f"cannot replace {target}: it is already gone (status {old_node.status}); join as a new node"
@@ -538,6 +539,10 @@ class ShadowRound:
         ):
             return None
         return self._join_unless_taken(now, replaces=old_node)
+
+    def list_published_values(self, key: str) -> list[str]:
+        """Return the values of ``key`` in the states that peers have reported."""
+        return [value for peer in self._peers.values() if (value := peer.state.get(key))]
 
     def _has_live_majority(self, target: str, peers: Iterable[_ReportedNode], now: Now) -> bool:
         """Return True if most members are alive, or False if it is too early to tell.
