@@ -77,7 +77,7 @@ def test_every_service_and_listener_is_listed() -> None:
         if re.fullmatch(r"--(listen.*|admin|web|metrics)", option)
     }
     assert options
-    assert [option for option in options if f"`{option}`" not in ports] == []
+    assert [option for option in options if f"`{option} ADDRESS`" not in ports] == []
 
 
 @pytest.mark.process
