@@ -17,7 +17,7 @@ import resource
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 
 import grpc
 import grpc.aio
@@ -54,6 +54,22 @@ _LIVENESS_TO_PROTO: Final = {
     Liveness.SUSPECT: admin_pb2.LIVENESS_SUSPECT,
 }
 _STATM: Final = Path("/proc/self/statm")
+
+
+@runtime_checkable
+class MemberRegistry(Protocol):
+    """Optional hooks of an application that remembers its members for longer than gossip does.
+
+    The application publishes their host ids under ``ABSENT_MEMBERS_KEY``, so that ``nodetool status`` shows them.
+    """
+
+    def list_absent_members(self) -> list[RemovalTarget]:
+        """Return the members that the application still counts and gossip does not know."""
+        ...
+
+    async def remove_absent_member(self, host_id: str) -> None:
+        """Permanently remove one of those members, on the order of an operator."""
+        ...
 
 
 class Application(Protocol):
@@ -301,7 +317,17 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return admin_pb2.FindRemovalTargetResponse(**self._find_removal_target(request.name)._asdict())
 
     def _find_removal_target(self, name: str) -> RemovalTarget:
-        return self._node.find_removal_target(name)
+        return self._find_absent_member(name) or self._node.find_removal_target(name)
+
+    def _find_absent_member(self, prefix: str) -> RemovalTarget | None:
+        """Return the member that only the application knows, if ``prefix`` matches its host id and no other."""
+        if not prefix or not isinstance(self._application, MemberRegistry):
+            return None
+        targets = [target for target in self._application.list_absent_members() if target.host_id.startswith(prefix)]
+        host_ids = {view.host_id or "" for view in self._node.members()} | {target.host_id for target in targets}
+        if targets and sum(host_id.startswith(prefix) for host_id in host_ids) > 1:
+            raise LifecycleError(f"several host ids start with {prefix!r}; give more of the host id")
+        return targets[0] if targets else None
 
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
@@ -311,6 +337,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return await self._remove(request)
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
+        if isinstance(self._application, MemberRegistry) and (target := self._find_absent_member(request.host_id)):
+            await self._application.remove_absent_member(target.host_id)
+            return admin_pb2.RemoveResponse(endpoint=target.endpoint, host_id=target.host_id)
         endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
         host_id = self._node.remove(request.host_id, order=request.order)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)

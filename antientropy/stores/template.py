@@ -169,6 +169,7 @@ class BaseRowStore(ABC, Generic[Transaction, Reader]):
         self._fair_lock = FairWriteLock(self._lock)
         self._listener: ChangeListener | None = None
         self._rows_rejected = 0
+        self._commit_hook: Callable[[], None] | None = None
 
     # --- what a subclass implements ---
 
@@ -266,7 +267,13 @@ class BaseRowStore(ABC, Generic[Transaction, Reader]):
                     removed.append(previous)
         self._rows_rejected += rejected_count
         self._report_changes(added, removed)
+        if self._commit_hook is not None:
+            self._commit_hook()
         return len(added)
+
+    def set_commit_hook(self, hook: Callable[[], None]) -> None:
+        """Call ``hook`` after each transaction of :meth:`apply`, in the writing thread. Its errors reach the writer."""
+        self._commit_hook = hook
 
     def _remove_rows(self, select: Callable[[Transaction], Iterable[RowHeader]]) -> list[RowHeader]:
         """Remove the rows that `select` yields in one transaction, report the changes, and return the headers."""

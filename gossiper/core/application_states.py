@@ -34,6 +34,9 @@ from typing import Final, NamedTuple
 
 from gossiper.limits import HEALTH_REASON_BYTES_MAX, KEY_BYTES_MAX
 
+#: The key under which an application lists the host ids, separated by spaces, of members that gossip does not know.
+ABSENT_MEMBERS_KEY: Final = "absent-members"
+
 
 class ApplicationState(StrEnum):
     """The application state keys that this library defines. Most have the same meaning as in Cassandra."""

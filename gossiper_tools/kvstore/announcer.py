@@ -8,16 +8,30 @@ from contextlib import suppress
 
 from antientropy.errors import StoreError
 from gossiper import ApplicationState, AsyncGossiper, GossipError
+from gossiper.core.application_states import ABSENT_MEMBERS_KEY
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
-from gossiper_tools.kvstore.limits import ANNOUNCE_INTERVAL_SECONDS, CHECKPOINT_INTERVAL_SECONDS
+from gossiper_tools.kvstore.limits import (
+    ABSENT_REPLICAS_SHOWN_MAX,
+    ANNOUNCE_INTERVAL_SECONDS,
+    CHECKPOINT_INTERVAL_SECONDS,
+)
+from gossiper_tools.kvstore.membership import LIST_DIGEST_KEY, ClusterMembership
 from gossiper_tools.kvstore.replica import LocalReplica
 
 
 class Announcer:
     """Keeps the gossip state of one running node up to date."""
 
-    def __init__(self, gossiper: AsyncGossiper, store: NodeStore, replica: LocalReplica, bootstrap: Bootstrap) -> None:
+    def __init__(
+        self,
+        gossiper: AsyncGossiper,
+        store: NodeStore,
+        replica: LocalReplica,
+        bootstrap: Bootstrap,
+        membership: ClusterMembership,
+    ) -> None:
+        self._membership = membership
         self._gossiper = gossiper
         self._store = store
         self._replica = replica
@@ -35,6 +49,7 @@ class Announcer:
                     await self._bootstrap.changed.wait()
             self._bootstrap.changed.clear()
             await self.publish_health()
+            await self._bootstrap.save_replicas()
             if self._gossiper.generation > self._bootstrap.generation:
                 # Gossip was disabled and enabled again, so the checkpoint must cover its new generation.
                 with suppress(StoreError):
@@ -45,8 +60,14 @@ class Announcer:
 
     async def publish_health(self) -> None:
         """Publish this node's health if it has changed. If gossip is disabled, the next call retries."""
-        reason, values = self._replica.disk_error or self._bootstrap.reason, self._bootstrap.gossip_values
         with suppress(GossipError):
+            absent_replicas = self._membership.list_absent_replicas()[:ABSENT_REPLICAS_SHOWN_MAX]
+            reason = self._replica.disk_error or self._bootstrap.reason
+            values = {
+                **self._bootstrap.gossip_values,
+                LIST_DIGEST_KEY: self._bootstrap.replicas.digest,
+                ABSENT_MEMBERS_KEY: " ".join(entry.host_id for entry in absent_replicas) or None,
+            }
             if reason != self._published_reason:
                 self._gossiper.set_health(serving=not reason, reason=reason)
                 self._published_reason = reason

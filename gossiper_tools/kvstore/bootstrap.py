@@ -11,7 +11,9 @@ complete. It is written at every start, at every clean shutdown, and once a minu
 * it has no checkpoint, or that of another host ID;
 * the checkpoint has no owner, because the node left the cluster or was stopped while it was waiting for rows;
 * the identity file or the cluster remembers a later time, or the commit marker a later transaction. Either shows that
-  the rows come from a backup.
+  the rows come from a backup;
+* the list of replicas shows that the node was retired since it last fetched the rows. The list is part of the
+  checkpoint, so that both are written atomically (see ``replica_list``).
 
 A store becomes complete through a repair with enough complete peers, or with every node that any of them knows. The
 second case includes the founding of a cluster by a majority of empty nodes. There is no timeout, because a node that is
@@ -26,6 +28,7 @@ coordinators read from more replicas (see ``Placement.overlap``), and each node 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import re
 import threading
@@ -41,6 +44,7 @@ from antientropy.models import RepairState
 from antientropy.service import RepairService
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
+from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 from gossiper_tools.kvstore.commit_marker import CommitMarker
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Placement
@@ -52,6 +56,7 @@ from gossiper_tools.kvstore.limits import (
     REASON_LENGTH_MAX,
 )
 from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY, ORIGIN_KEY, PEAK_TOTAL_KEY
+from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList, Seat
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
@@ -105,7 +110,12 @@ def is_sync_sufficient(placement: Placement, local_endpoint: str, statuses: Mapp
     if len(complete) >= (required if statuses[local_endpoint].is_complete else min(required, total - 1)):
         return True
     # Nodes that have lost data may have lost their peers too, so they need a complete one to vouch for the list.
-    is_list_reliable = bool(complete) or all(status.is_empty for status in statuses.values())
+    # Retirements that explain the missing nodes serve the same purpose.
+    is_list_reliable = (
+        bool(complete)
+        or all(status.is_empty for status in statuses.values())
+        or len(statuses) + placement.retired_count >= total
+    )
     return members <= statuses.keys() and len(statuses) >= (majority if is_list_reliable else total)
 
 
@@ -124,7 +134,14 @@ class Bootstrap:
         self._store = store
         self._wall_clock = wall_clock
         self._marker = None if marker_path is None else CommitMarker(marker_path)
-        checkpoint = (store.read_metadata(CHECKPOINT_KEY) or b"").decode()
+        checkpoint, _, replicas = (store.read_metadata(CHECKPOINT_KEY) or b"").decode().partition("\n")
+        seat, *entries = json.loads(replicas or "[[]]")
+        self._seat = Seat(*seat)
+        self.replicas = self._saved_replicas = ReplicaList().merge(ReplicaEntry(*entry) for entry in entries)
+        """The list of replicas. Change it with :meth:`merge_replicas`."""
+        self._local_run = Seat()
+        """The host ID, first generation and endpoint of this run, once they are known."""
+        self._save_lock = asyncio.Lock()
         self._owner, complete_until, peak_total, self._origin = [*checkpoint.split(" "), "", "", ""][:4]
         self._peak_total = int(peak_total or 0)
         self.reason = _MISSING_ROWS_REASON if self._owner in {"", NO_OWNER} else ""
@@ -157,6 +174,35 @@ class Bootstrap:
         """Return the status of this replica, which knows the nodes in ``members``."""
         return ReplicaStatus(self.generation, not self.reason, not self._store.row_count, self._origin, members)
 
+    # --- The list of replicas ---
+
+    def merge_replicas(self, updates: Iterable[ReplicaEntry]) -> ReplicaList:
+        """Merge ``updates`` into the list of replicas, and return it. Stop serving reads if they retire this node."""
+        host_id = self._local_run.host_id
+        if not host_id:
+            return self.replicas
+        # A generation far in the future would retire or pin a host ID for good. Gossip rejects it too.
+        generation_max = max(self._wall_clock(), self.complete_until) + 2 * GENERATION_AHEAD_SECONDS_MAX
+        replicas = self.replicas.merge(
+            entry for entry in updates if max(entry.generation, entry.retired_generation) <= generation_max
+        )
+        if replicas is not self.replicas:
+            if replicas.get(host_id).retired_generation > self.replicas.get(host_id).retired_generation:
+                # This precedes the assignment below, so that no checkpoint has the new list and an owner.
+                self.reason = self.reason or _MISSING_ROWS_REASON
+                self._seat = self._local_run
+            self.replicas = replicas.retire_predecessors(self._seat)
+            self.changed.set()
+        return self.replicas
+
+    async def save_replicas(self) -> None:
+        """Write the list of replicas if it has changed. If the disk fails, the next checkpoint tries again."""
+        if self._saved_replicas is not self.replicas:
+            async with self._save_lock:
+                if self._saved_replicas is not (replicas := self.replicas):
+                    await self._save_change()
+                    self._saved_replicas = replicas
+
     # --- Checkpoints ---
 
     async def initialize(
@@ -167,6 +213,8 @@ class Bootstrap:
         last_known: int,
         is_outdated: bool = False,
         is_sole_replica: bool = False,
+        endpoint: str = "",
+        replaces: Iterable[tuple[str, int]] = (),
     ) -> None:
         """Determine whether rows are missing, and write the first checkpoint.
 
@@ -176,6 +224,9 @@ class Bootstrap:
             last_known: The latest checkpoint time or generation recorded outside the store, or 0 if there is none.
             is_outdated: Whether this node is replacing another one, or is rejoining the cluster.
             is_sole_replica: Whether the cluster consists of this node, so that there is nothing to fetch.
+            endpoint: The endpoint of this node.
+            replaces: The host ID and generation of each node that this one has displaced in gossip. They are retired
+                only if this node is not a replica yet. A replica that moves to their address does not replace them.
 
         Raises:
             StoreError: The checkpoint cannot be written.
@@ -184,6 +235,14 @@ class Bootstrap:
         is_missing_rows = is_outdated or self._owner != host_id or self.complete_until < last_known
         self.reason = _MISSING_ROWS_REASON if is_missing_rows and not is_sole_replica else ""
         self._owner = host_id
+        self._local_run = Seat(host_id, generation, endpoint)
+        updates = [ReplicaEntry(*self._local_run)]
+        if self._seat.host_id != host_id or not self.replicas.get(host_id).is_active:
+            self._seat = self._local_run
+            # The earlier runs of this host ID are retired too, in case their directory is used again.
+            retired = {**dict(replaces), host_id: generation - 1}
+            updates += [ReplicaEntry(name, retired_generation=last) for name, last in retired.items()]
+        self.replicas = self.replicas.merge(updates).retire_predecessors(self._seat)
         self._origin = self._origin or f"{generation}-{host_id}"
         self.complete_until = max(self.complete_until, last_known)
         await self.write_checkpoint(generation)
@@ -222,16 +281,12 @@ class Bootstrap:
         if self._owner:
             if self._marker is not None and self._marker.is_ahead_of(self._transaction_id):
                 self._owner, self.reason = NO_OWNER, _MISSING_ROWS_REASON
-            self._store_checkpoint(self._owner, self.complete_until)
+            self._store_checkpoint(self._owner, self.complete_until, self.replicas)
         if self._marker is not None:
             self._marker.reset(self._transaction_id)
+        self._store.set_commit_hook(self._record_commit)
 
-    def record_commit(self) -> None:
-        """Update the commit marker. Call this from a worker thread, after a commit and before its acknowledgment.
-
-        Raises:
-            StoreError: The commit marker cannot be written.
-        """
+    def _record_commit(self) -> None:
         if self._marker is not None:
             self._marker.advance(self._transaction_id)
 
@@ -254,12 +309,14 @@ class Bootstrap:
         with self._checkpoint_lock:
             # The time always increases, even if the clock has been set back.
             complete_until = max(self.complete_until + 1, generation, int(self._wall_clock()))
+            replicas = self.replicas  # This is read first: see merge_replicas.
             owner = NO_OWNER if self.reason or self._has_left else self._owner
-            self._store_checkpoint(owner, complete_until)
+            self._store_checkpoint(owner, complete_until, replicas)
             self.generation, self.complete_until = max(self.generation, generation), complete_until
 
-    def _store_checkpoint(self, owner: str, complete_until: int) -> None:
-        checkpoint = f"{owner} {complete_until} {self._peak_total} {self._origin}"
+    def _store_checkpoint(self, owner: str, complete_until: int, replicas: ReplicaList) -> None:
+        entries = json.dumps([self._seat, *replicas.entries.values()], separators=(",", ":"))
+        checkpoint = f"{owner} {complete_until} {self._peak_total} {self._origin}\n{entries}"
         self._store.write_metadata(CHECKPOINT_KEY, checkpoint.encode())
 
     async def wait_initialized(self) -> None:
@@ -314,15 +371,25 @@ class Bootstrap:
                 await self._save_change()
             if placement != last_placement:
                 last_placement, retry_at, backoff_seconds = placement, 0.0, _INITIAL_BACKOFF_SECONDS
-            if (self.reason or total < self._peak_total or placement.is_split) and now() >= retry_at:
+                self.reason = self.reason and _MISSING_ROWS_REASON  # The reported blocker may be gone.
+            if not self.replicas.get(self._local_run.host_id).is_active:
+                self._report_blocker("it was removed or replaced; stop it, or restart it to add it again")
+            elif (self.reason or total < self._peak_total or placement.is_split) and now() >= retry_at:
                 placement = replace(placement, peak_total=max(placement.peak_total, self._peak_total))
                 statuses = await self._sync(repair_service, placement, local_endpoint, describe_peer)
+                if get_placement().list_digest != placement.list_digest:
+                    continue  # The attempt counted the wrong replicas, or this node was retired during it.
                 if is_sync_sufficient(placement, local_endpoint, statuses):
                     await self._finish_sync(total, list(statuses.values()))
                 elif backoff_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3 and self._absent_members:
                     self._report_blocker(
                         f"waiting for {', '.join(sorted(self._absent_members))}, which may hold the "
                         "only copy of some; start it, or run `nodetool removenode`"
+                    )
+                elif backoff_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3 and len(placement.members) < total:
+                    self._report_blocker(
+                        f"only {len(placement.members)} nodes are known, and replication_factor is {total}; "
+                        "start the others, or lower the setting"
                     )
                 retry_at = now() + backoff_seconds
                 backoff_seconds = min(2 * backoff_seconds, BOOTSTRAP_RETRY_SECONDS_MAX)
@@ -332,14 +399,18 @@ class Bootstrap:
         self, repair_service: RepairService, placement: Placement, local_endpoint: str, describe_peer: DescribePeer
     ) -> dict[str, ReplicaStatus]:
         """Exchange rows with the live peers. Return the earlier status of each node that is now in sync."""
-        local = {local_endpoint: self.describe(placement.members)}
+        local, digest = {local_endpoint: self.describe(placement.members)}, self.replicas.digest
         peers = frozenset(placement.endpoints) - {local_endpoint}
         before = await _describe_peers(peers & placement.alive, local_endpoint, describe_peer)
         members = placement.members.union(*(status.members for status in before.values()))
         self._absent_members = members.difference(local, before)
         if all(status.is_empty for status in (local | before).values()):
             return local | before
-        if not before or not is_sync_sufficient(placement, local_endpoint, local | before):
+        if (
+            self.replicas.digest != digest
+            or not before
+            or not is_sync_sufficient(placement, local_endpoint, local | before)
+        ):
             return local
         synced_peers = await self._repair_with_peers(repair_service, peers)
         # A peer that has restarted in the meantime may have taken part with other rows than it had described.

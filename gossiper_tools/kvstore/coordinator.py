@@ -12,8 +12,9 @@ This implements one ABD register per key (Attiya, Bar-Noy and Dolev, "Sharing Me
 Systems", 1995). Clocks are only used to choose versions, and no guarantee depends on them.
 
 The majority is computed over ``max(replication_factor, known replicas)``. With a replication factor of 3, a node that
-has not discovered its peers yet therefore rejects requests. Replicas that are down are skipped, and receive the
-writes that they missed only through repair.
+has not discovered its peers yet therefore rejects requests. A quorum only counts if the list of replicas did not change
+while it was collected (see ``replica_list``). Replicas that are down are skipped, and receive the writes that they
+missed only through repair.
 """
 
 from __future__ import annotations
@@ -116,11 +117,15 @@ class Placement:
     awaiting_rows: frozenset[str] = frozenset()
     """The replicas that are new or have lost rows, and are still bootstrapping."""
     unknown_endpoints: frozenset[str] = frozenset()
-    """The members that are known only from a previous run. They may be replicas."""
+    """The members whose state gossip does not know. One whose endpoint is taken appears with its host ID instead."""
     peak_total: int = 0
     """The highest number of replicas since the rows were last copied to a majority."""
     is_split: bool = False
     """Whether the replicas descend from separately founded clusters, and have not exchanged their rows yet."""
+    list_digest: str = ""
+    """The digest of the list of replicas from which this placement was derived."""
+    retired_count: int = 0
+    """The number of former replicas that have left, were removed or were replaced."""
 
     @property
     def members(self) -> frozenset[str]:
@@ -268,8 +273,8 @@ class Coordinator:
         keys = list({mutation.key: None for mutations in writes for mutation in mutations})
         deadline = asyncio.get_running_loop().time() + self._write_timeout_seconds
         try:
-            replica_versions = await self._call_replicas(
-                *placement.select_read_replicas(), lambda replica: replica.read_versions(keys), deadline
+            placement, replica_versions = await self._query_majority(
+                placement, lambda replica: replica.read_versions(keys), deadline
             )
         except TimeoutError as error:
             raise WriteTimeoutError(f"{error}; nothing was written") from None
@@ -295,9 +300,16 @@ class Coordinator:
         async def apply(replica: Replica) -> None:
             await replica.apply_rows(rows, is_read_repair=is_read_repair)
 
-        await self._call_replicas(
-            placement.select_write_replicas(), placement.majority[0], apply, deadline, broadcast=True
-        )
+        endpoints = placement.select_write_replicas()
+        while True:  # Each round waits for a peer, so the deadline ends the loop.
+            await self._call_replicas(endpoints, placement.majority[0], apply, deadline, broadcast=True)
+            digest, placement = placement.list_digest, self._get_placement()
+            if placement.list_digest == digest:
+                return
+            try:
+                endpoints = placement.select_write_replicas()
+            except NotEnoughReplicasError as error:
+                raise ReplicaFailureError(f"the replicas changed while the rows were being sent: {error}") from None
 
     # --- Reads ---
 
@@ -324,7 +336,7 @@ class Coordinator:
             return await replica.read_rows(remaining_keys)
 
         while remaining_keys:
-            responses = await self._read_from_majority(placement, read, deadline)
+            placement, responses = await self._read_from_majority(placement, read, deadline)
             count = min(map(len, responses))
             replica_rows = [{row.key: row for row in response[:count] if row is not None} for response in responses]
             rows |= await self._reconcile(placement, replica_rows, deadline)
@@ -333,9 +345,9 @@ class Coordinator:
 
     async def _read_from_majority(
         self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], deadline: float
-    ) -> list[_T]:
+    ) -> tuple[Placement, list[_T]]:
         try:
-            return await self._call_replicas(*placement.select_read_replicas(), call, deadline)
+            return await self._query_majority(placement, call, deadline)
         except TimeoutError as error:
             raise ReadTimeoutError(str(error)) from None
 
@@ -399,7 +411,7 @@ class Coordinator:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
         deadline = asyncio.get_running_loop().time() + self._read_timeout_seconds
-        pages = await self._read_from_majority(
+        placement, pages = await self._read_from_majority(
             placement, lambda replica: replica.scan_rows(after_key, rows_max), deadline
         )
         end_keys = [page.next_after_key for page in pages if page.next_after_key is not None]
@@ -412,6 +424,17 @@ class Coordinator:
         return Page([newest_rows[key] for key in sorted(newest_rows, key=_scan_position)], end_key)
 
     # --- Replica calls ---
+
+    async def _query_majority(
+        self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], deadline: float
+    ) -> tuple[Placement, list[_T]]:
+        """Return the responses of a read quorum, and the placement under which all of them were given."""
+        while True:  # Each round waits for a peer, so the deadline ends the loop.
+            responses = await self._call_replicas(*placement.select_read_replicas(), call, deadline)
+            current = self._get_placement()
+            if current.list_digest == placement.list_digest:
+                return placement, responses
+            placement = current
 
     async def _call_replicas(
         self,

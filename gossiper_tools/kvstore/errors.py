@@ -93,6 +93,13 @@ class BootstrappingError(KvStoreError):
     status = "UNAVAILABLE"
 
 
+class ReplicaListMismatchError(KvStoreError):
+    """The coordinator and the replica have different lists of replicas. The call had no effect."""
+
+    reason = "replica_list_mismatch"
+    status = "FAILED_PRECONDITION"
+
+
 class WrongClusterError(KvStoreError):
     """The request came from a node of another cluster or keyspace. It had no effect."""
 

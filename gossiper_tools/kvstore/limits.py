@@ -75,3 +75,12 @@ SCRUB_PERIOD_SECONDS_MIN: Final = 10.0
 REPAIR_BYTES_PER_SECOND: Final = 64.0 * 1024 * 1024
 #: The interval at which a node writes a checkpoint and publishes its time.
 CHECKPOINT_INTERVAL_SECONDS: Final = 60.0
+#: The number of retired host IDs that the list of replicas keeps. The list must fit into the store's metadata.
+RETIRED_REPLICAS_MAX: Final = 256
+#: The maximum number of entries in a peer's list of replicas, including the retired ones.
+REPLICA_LIST_ENTRIES_MAX: Final = 512
+#: The number of times that a call is repeated after the lists of replicas were merged. Each merge makes them equal,
+#: unless the membership changes again.
+REPLICA_LIST_RETRIES_MAX: Final = 3
+#: The maximum number of replicas unknown to gossip that a node names in its gossip state. Every node stores the names.
+ABSENT_REPLICAS_SHOWN_MAX: Final = 8

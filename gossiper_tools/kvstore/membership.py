@@ -1,7 +1,8 @@
 """Derives the set of replicas from gossip membership, for use by the coordinator and the repair service.
 
 A member is a replica from the time it publishes SCHEMA, which every key-value node does before it first gossips, until
-it permanently leaves the cluster. A member that is down or stopped is still a replica.
+it permanently leaves the cluster. A member that is down or stopped is still a replica. Gossip feeds the durable list of
+replicas (see ``replica_list``), which adds the nodes that gossip has forgotten and excludes the retired ones.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.membership import ReplicatedRange
 from gossiper import ApplicationState, AsyncGossiper, EndpointView, Status
-from gossiper.core.application_states import parse_replaces
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.coordinator import Placement
+from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList
 
 #: The statuses of members that have left or were removed by an operator. A node that is hibernating or has shut down
 #: is expected to return, and keeps its rows in the meantime.
@@ -29,6 +30,8 @@ PEAK_TOTAL_KEY: Final = "kvstore.peak-total"
 """The gossip key for the highest number of replicas that a node has seen since it last copied the rows."""
 ORIGIN_KEY: Final = "kvstore.origin"
 """The gossip key that identifies the founding of the cluster from which a node's rows descend."""
+LIST_DIGEST_KEY: Final = "kvstore.replica-list"
+"""The gossip key for the digest of a node's list of replicas."""
 #: The maximum number of digits in a published timestamp, which is enough until the year 33658.
 _TIMESTAMP_DIGITS_MAX: Final = 12
 SCHEMA_VERSION: Final = str(uuid.uuid5(uuid.UUID("8f6b2f0e-9c6e-5d1b-9a55-0f6d1b0c7a31"), _ROW_FORMAT))
@@ -62,12 +65,44 @@ def _find_unknown_endpoints(members: Sequence[EndpointView]) -> frozenset[str]:
         return frozenset()
     known = [member for member in members if member.confirmed and member.states_version]
     host_ids = {member.host_id for member in known if member.host_id}
-    host_ids.update(node.host_id for member in known for node in parse_replaces(member.get(ApplicationState.REPLACES)))
+    host_ids.update(node.host_id for member in known for node in member.replaces)
     return frozenset(
         member.endpoint
         for member in unknown
         if member.status not in _DEPARTED_STATUSES and member.host_id not in host_ids
     )
+
+
+def _observe_replicas(members: Iterable[EndpointView]) -> list[ReplicaEntry]:
+    """Return an entry for each replica and each departure that gossip shows."""
+    entries = []
+    for member in members:
+        if member.status in _DEPARTED_STATUSES:
+            entries.append(ReplicaEntry(member.host_id or "", retired_generation=member.generation))
+        elif member.confirmed and member.get(ApplicationState.SCHEMA) is not None:
+            entries.append(ReplicaEntry(member.host_id or "", member.generation, member.endpoint))
+    return [entry for entry in entries if entry.is_valid]
+
+
+def _find_absent_replicas(members: Sequence[EndpointView], replica_list: ReplicaList) -> list[ReplicaEntry]:
+    """Return the listed replicas that gossip does not know at all."""
+    host_ids = {member.host_id for member in members if member.confirmed and member.status not in _DEPARTED_STATUSES}
+    return sorted(entry for entry in replica_list.active if entry.host_id not in host_ids)
+
+
+def _name_missing_members(members: Sequence[EndpointView], replica_list: ReplicaList) -> frozenset[str]:
+    """Return the endpoint of each possible replica whose state is unknown, or its host ID if the endpoint is taken."""
+    names = set(_find_unknown_endpoints(members))
+    counted = [
+        member
+        for member in members
+        if member.endpoint in names or (member.confirmed and member.get(ApplicationState.SCHEMA) is not None)
+    ]
+    taken = {member.endpoint for member in counted if member.host_id}
+    for entry in _find_absent_replicas(counted, replica_list):
+        names.add(entry.host_id if entry.endpoint in taken else entry.endpoint)
+        taken.add(entry.endpoint)
+    return frozenset(names)
 
 
 def token_for_host(host_id: str) -> int:
@@ -125,8 +160,32 @@ class ClusterMembership:
     def __init__(self, get_gossiper: Callable[[], AsyncGossiper], replication_factor: int) -> None:
         self._get_gossiper = get_gossiper
         self._replication_factor = replication_factor
+        self.merge_replicas: Callable[[Iterable[ReplicaEntry]], ReplicaList] = ReplicaList().merge
+        """Merges entries into the durable list of replicas and returns it. By default nothing is remembered."""
         self.cut_off = False
         """Whether to treat all peers as down. The local cluster uses this to simulate a network partition."""
+
+    def _refresh(self) -> tuple[list[EndpointView], ReplicaList]:
+        """Update the list of replicas from gossip. Return the members that are not retired, and the list."""
+        members = self._get_gossiper().members()
+        replica_list = self.merge_replicas(_observe_replicas(members))
+        retired = replica_list.entries.keys() - {entry.host_id for entry in replica_list.active}
+        return [member for member in members if member.host_id not in retired], replica_list
+
+    def list_absent_replicas(self) -> list[ReplicaEntry]:
+        """Return the replicas that count toward majorities although gossip does not know them."""
+        return _find_absent_replicas(*self._refresh())
+
+    def list_divergent_peers(self) -> list[str]:
+        """Return the live peers that have published another list of replicas than this node has."""
+        members, replica_list = self._refresh()
+        return [
+            member.endpoint
+            for member in members
+            if member.endpoint != self.local_endpoint
+            and self.is_alive(member.endpoint)
+            and member.get(LIST_DIGEST_KEY) not in {None, replica_list.digest}
+        ]
 
     @property
     def local_endpoint(self) -> str:
@@ -135,7 +194,7 @@ class ClusterMembership:
 
     def replicas(self, keyspace: str) -> tuple[str, ...]:  # noqa: ARG002 - every node holds the only keyspace
         """Return the endpoints of all replicas, including this node."""
-        return list_replica_endpoints(self._get_gossiper().members())
+        return list_replica_endpoints(self._refresh()[0])
 
     def ranges(self, keyspace: str) -> tuple[ReplicatedRange, ...]:  # noqa: ARG002 - every node holds the only keyspace
         """Return the primary ranges of all replicas, whether up or down, or an empty tuple if this node has left.
@@ -144,11 +203,11 @@ class ClusterMembership:
         member's state has not been received after a full cluster restart. An unknown replica may still hold rows that
         have been deleted.
         """
-        members = self._get_gossiper().members()
+        members, replica_list = self._refresh()
         replicas = list_replica_endpoints(members)
         if self.local_endpoint not in replicas:
             return ()
-        complete = len(replicas) >= self._replication_factor and not _find_unknown_endpoints(members)
+        complete = len(replicas) >= self._replication_factor and not _name_missing_members(members, replica_list)
         tokens = (
             (token_for_host(member.host_id or member.endpoint), member.endpoint)
             for member in members
@@ -173,11 +232,11 @@ class ClusterMembership:
     def placement(self) -> Placement:
         """Return a snapshot of the replicas and their liveness, for the coordinator."""
         gossiper = self._get_gossiper()
-        members = gossiper.members()
+        members, replica_list = self._refresh()
         alive = {member.endpoint for member in members if member.alive and not self.cut_off} | {gossiper.endpoint}
         replicas = list_replica_endpoints(members)
         # After a full cluster restart, members whose state is still unknown count toward the size of the majority.
-        unknown_endpoints = _find_unknown_endpoints(members)
+        unknown_endpoints = _name_missing_members(members, replica_list)
         views = [member for member in members if member.endpoint in replicas]
         awaiting_rows = frozenset(view.endpoint for view in views if view.get(AWAITING_ROWS_KEY) is not None)
         origins = {view.get(ORIGIN_KEY) for view in views if view.endpoint not in awaiting_rows} - {None}
@@ -192,4 +251,6 @@ class ClusterMembership:
                 (_parse_number(view.get(PEAK_TOTAL_KEY) or "") for view in views if view.endpoint in alive), default=0
             ),
             is_split=len(origins) > 1,
+            list_digest=replica_list.digest,
+            retired_count=len(replica_list.entries) - len(replica_list.active),
         )

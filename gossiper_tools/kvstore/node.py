@@ -32,20 +32,23 @@ from gossiper import (
     GossipError,
     LifecycleError,
     NotRunningError,
+    RemovalTarget,
     Status,
 )
 from gossiper.core.endpoints import canonical_endpoint, format_endpoint, is_port, parse_endpoint
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer
-from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
+from gossiper_tools.kvstore.bootstrap import Bootstrap, DescribePeer, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.commit_marker import MARKER_NAME
 from gossiper_tools.kvstore.config import KEYSPACE, ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
 from gossiper_tools.kvstore.environment import Environment
-from gossiper_tools.kvstore.errors import NotEnoughReplicasError, StartError
+from gossiper_tools.kvstore.errors import KvStoreError, NotEnoughReplicasError, StartError
+from gossiper_tools.kvstore.limits import ANNOUNCE_INTERVAL_SECONDS
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION, ClusterMembership, parse_complete_until, token_for_host
 from gossiper_tools.kvstore.peers import RemoteReplica, ReplicaService
 from gossiper_tools.kvstore.replica import LocalReplica
+from gossiper_tools.kvstore.replica_list import ReplicaEntry
 from gossiper_tools.kvstore.service import KeyValueService
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from peerkit.logs import get_logger
@@ -128,7 +131,7 @@ class KvStoreNode:
         self._announcer: Announcer | None = None
         self._event_task: asyncio.Task[None] | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
-        """The bootstrap and announcer tasks. Both are canceled when the node leaves the cluster."""
+        """The tasks that run while the node is a replica. They are canceled when the node leaves the cluster."""
         self._exit_stack = AsyncExitStack()
         """The cleanup callbacks, which close the components in reverse order of creation."""
 
@@ -165,6 +168,7 @@ class KvStoreNode:
         store = self.store = await self._open_store()
         on_locked()
         bootstrap = self._bootstrap = Bootstrap(store, self._environment.wall_clock, config.data_dir / MARKER_NAME)
+        self.membership.merge_replicas = bootstrap.merge_replicas
         if config.rejoin:
             bootstrap.check_rejoin()
         await bootstrap.check_store()
@@ -191,18 +195,18 @@ class KvStoreNode:
         self.addresses = NodeAddresses(gossiper.endpoint, clients, admin, replica_node.web_address)
 
         # Announce the node and start the background tasks.
-        announcer = self._announcer = Announcer(gossiper, store, replica, bootstrap)
+        announcer = self._announcer = Announcer(gossiper, store, replica, bootstrap, self.membership)
         await announcer.publish_health()
         await self._announce_start(gossiper, bootstrap)
-        fetch_rows = bootstrap.run(
-            repair,
-            self.membership.placement,
-            gossiper.endpoint,
-            lambda peer: RemoteReplica(peer, transport, config).describe(),
-        )
+
+        async def describe_peer(peer: str) -> ReplicaStatus:
+            return await RemoteReplica(peer, transport, config, bootstrap).describe()
+
+        fetch_rows = bootstrap.run(repair, self.membership.placement, gossiper.endpoint, describe_peer)
         self._background_tasks += [
             asyncio.create_task(fetch_rows, name="kvstore-bootstrap"),
             asyncio.create_task(announcer.run(), name="kvstore-announcer"),
+            asyncio.create_task(self._exchange_replica_lists(describe_peer), name="kvstore-replica-list"),
         ]
         self._exit_stack.push_async_callback(_cancel_all, self._background_tasks)
         self._event_task = asyncio.create_task(self._watch_events(gossiper, transport), name="kvstore-events")
@@ -258,7 +262,7 @@ class KvStoreNode:
             local_endpoint=endpoint,
             get_placement=self.membership.placement,
             get_replica=lambda peer: (
-                replicas.get(peer) or replicas.setdefault(peer, RemoteReplica(peer, transport, config))
+                replicas.get(peer) or replicas.setdefault(peer, RemoteReplica(peer, transport, config, bootstrap))
             ),
             wall_clock=self._environment.wall_clock,
             write_timeout_seconds=config.write_timeout_seconds,
@@ -272,13 +276,17 @@ class KvStoreNode:
         gossiper, repair_config = self.gossiper, self.config.repair_config()
         watermarks = WatermarkStore(self.store)
         await asyncio.to_thread(initialize_watermarks, watermarks, repair_config, self._environment.wall_clock())
+        local_view = gossiper.member(gossiper.endpoint)
+        known_host_ids = {gossiper.host_id, *(entry.host_id for entry in bootstrap.replicas.active)}
         await bootstrap.initialize(
             host_id=gossiper.host_id,
             generation=gossiper.generation,
             last_known=max(gossiper.previous_generation, parse_complete_until(gossiper.previous_values)),
             # The peers of a node that rejoins have accepted writes and purged tombstones without it.
             is_outdated=self.config.rejoin or gossiper.previous_generation == gossiper.generation,
-            is_sole_replica=self.config.replication_factor == len(gossiper.members()) == 1,
+            is_sole_replica=self.config.replication_factor == len(gossiper.members()) == len(known_host_ids) == 1,
+            endpoint=gossiper.endpoint,
+            replaces=() if local_view is None else local_view.replaces,
         )
 
     async def _serve_clients(self) -> str:
@@ -315,6 +323,17 @@ class KvStoreNode:
         async for event in gossiper.events():
             if isinstance(event, EndpointAlive | EndpointRestarted):
                 transport.reconnect(event.endpoint)
+
+    async def _exchange_replica_lists(self, describe_peer: DescribePeer) -> None:
+        """Merge lists of replicas with the peers that have another one, so that this needs no client request."""
+
+        async def exchange(peer: str) -> None:
+            with suppress(KvStoreError):
+                await describe_peer(peer)
+
+        while True:
+            await asyncio.gather(*map(exchange, self.membership.list_divergent_peers()))
+            await asyncio.sleep(ANNOUNCE_INTERVAL_SECONDS)
 
     def handle_command(self, command: str) -> None:
         """Execute a command from the parent process of a local cluster.
@@ -411,6 +430,25 @@ class KvStoreNode:
                 f"cannot remove a node: {error}. The other nodes may be on the other side of a network partition, in "
                 "which case removing them loses writes. If they are permanently gone, use nodetool assassinate --force"
             ) from None
+
+    def list_absent_members(self) -> list[RemovalTarget]:
+        """Return the replicas that count toward majorities although gossip does not know them."""
+        entries = self.membership.list_absent_replicas()
+        return [RemovalTarget(entry.host_id, entry.endpoint, entry.generation, "") for entry in entries]
+
+    async def remove_absent_member(self, host_id: str) -> None:
+        """Retire a replica that gossip does not know. The other nodes learn of it when they merge their lists.
+
+        Raises:
+            LifecycleError: The removal cannot be written to disk.
+        """
+        if self._bootstrap is not None:
+            generation = self._bootstrap.replicas.get(host_id).generation
+            self._bootstrap.merge_replicas([ReplicaEntry(host_id, retired_generation=generation)])
+            try:
+                await self._bootstrap.write_checkpoint()
+            except StoreError as error:
+                raise LifecycleError(f"the removal of {host_id} may be lost in a restart: {error}") from None
 
     async def stop_serving(self, reason: str) -> None:
         """Permanently stop serving clients, and notify the cluster.

@@ -11,11 +11,17 @@ import grpc
 from google.protobuf.message import Message
 
 from antientropy.core.rows import Row
-from gossiper_tools.kvstore.bootstrap import ReplicaStatus, is_valid_origin
+from gossiper_tools.kvstore.bootstrap import Bootstrap, ReplicaStatus, is_valid_origin
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Page
-from gossiper_tools.kvstore.errors import InvalidRequestError, KvStoreError, OverloadedError, WrongClusterError
-from gossiper_tools.kvstore.limits import PAGE_ROWS_MAX, REPLICA_BYTES_IN_FLIGHT_MAX
+from gossiper_tools.kvstore.errors import (
+    InvalidRequestError,
+    KvStoreError,
+    OverloadedError,
+    ReplicaListMismatchError,
+    WrongClusterError,
+)
+from gossiper_tools.kvstore.limits import PAGE_ROWS_MAX, REPLICA_BYTES_IN_FLIGHT_MAX, REPLICA_LIST_RETRIES_MAX
 from gossiper_tools.kvstore.replica import LocalReplica
 from gossiper_tools.kvstore.transport import ReplicaTransport
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
@@ -26,6 +32,8 @@ from gossiper_tools.kvstore.wire import (
     check_keys,
     lookup_results_from_pb,
     lookup_results_to_pb,
+    replica_list_from_pb,
+    replica_list_to_pb,
     rows_from_pb,
     rows_to_pb,
 )
@@ -46,9 +54,11 @@ class RemoteReplica:
         endpoint: The endpoint of the other node.
         transport: The transport that sends the calls.
         config: The settings of this node, which provide the timeouts and the cluster name.
+        bootstrap: Holds this node's list of replicas.
     """
 
-    def __init__(self, endpoint: str, transport: ReplicaTransport, config: KvStoreConfig) -> None:
+    def __init__(self, endpoint: str, transport: ReplicaTransport, config: KvStoreConfig, bootstrap: Bootstrap) -> None:
+        self._bootstrap = bootstrap
         self.endpoint = endpoint
         self._cluster_name = config.cluster_name
         self._transport = transport
@@ -80,7 +90,7 @@ class RemoteReplica:
             raise OverloadedError(f"the replica has {self._bytes_in_flight} bytes of unacknowledged writes")
         self._bytes_in_flight += size_bytes
         try:
-            await self._transport.call(self.endpoint, "ApplyRows", request, self._config.write_timeout_seconds)
+            await self._call("ApplyRows", request, self._config.write_timeout_seconds)
         finally:
             self._bytes_in_flight -= size_bytes
 
@@ -91,22 +101,38 @@ class RemoteReplica:
         return Page(rows_from_pb(reply.rows), reply.next_after_key or None)
 
     async def describe(self) -> ReplicaStatus:
-        """Fetch the status of the other node's replica."""
-        request = pb.DescribeReplicaRequest(cluster_name=self._cluster_name)
-        reply: pb.DescribeReplicaResponse = await self._call("DescribeReplica", request)
+        """Fetch the status of the other node's replica. Both nodes merge their lists of replicas."""
+        entries = replica_list_to_pb(self._bootstrap.replicas)
+        request = pb.DescribeReplicaRequest(cluster_name=self._cluster_name, replica_list=entries)
+        reply: pb.DescribeReplicaResponse = await self._transport.call(
+            self.endpoint, "DescribeReplica", request, self._config.read_timeout_seconds
+        )
         if not is_valid_origin(reply.origin):
             raise InvalidRequestError("invalid response: the origin of the replica is malformed")
+        self._bootstrap.merge_replicas(replica_list_from_pb(reply.replica_list))
         members = frozenset(reply.members)
         return ReplicaStatus(reply.generation, reply.is_complete, reply.is_empty, reply.origin, members)
 
-    async def _call(self, method: str, request: Message) -> Any:
-        return await self._transport.call(self.endpoint, method, request, self._config.read_timeout_seconds)
+    async def _call(self, method: str, request: Any, timeout_seconds: float | None = None) -> Any:
+        """Send a call with the digest of the list of replicas. If the lists differ, merge them and send it again."""
+
+        async def send() -> Any:
+            request.list_digest = self._bootstrap.replicas.digest
+            seconds = timeout_seconds or self._config.read_timeout_seconds
+            return await self._transport.call(self.endpoint, method, request, seconds)
+
+        for _ in range(REPLICA_LIST_RETRIES_MAX):
+            try:
+                return await send()
+            except ReplicaListMismatchError:
+                await self.describe()
+        return await send()
 
 
 def _rpc_handler(
     method: Callable[[ReplicaService, _Request], Awaitable[_Response]],
 ) -> Callable[[ReplicaService, _Request, _Context], Awaitable[_Response]]:
-    """Wrap a method as a gRPC handler that checks the cluster name and converts KvStoreError into a status."""
+    """Wrap a method as a gRPC handler that checks the caller and converts KvStoreError into a status."""
 
     @wraps(method)
     async def handler(service: ReplicaService, request: _Request, context: _Context) -> _Response:
@@ -114,6 +140,8 @@ def _rpc_handler(
             await asyncio.sleep(_PARTITION_POLL_SECONDS)
         try:
             service.check_cluster(request.cluster_name)  # type: ignore[attr-defined]  # Every request has this field.
+            if not isinstance(request, pb.DescribeReplicaRequest):
+                await service.replica.check_list(request.list_digest)  # type: ignore[attr-defined]  # As above.
             return await method(service, request)
         except KvStoreError as error:
             await abort(context, error)
@@ -134,7 +162,7 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
         self, *, cluster_name: str, replica: LocalReplica, get_members: Callable[[], frozenset[str]] = frozenset
     ) -> None:
         self._cluster_name = cluster_name
-        self._replica = replica
+        self.replica = replica
         self._get_members = get_members
         self.cut_off = False
         """Whether to block all calls. The local cluster uses this to simulate a network partition."""
@@ -156,30 +184,31 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
     async def ReadVersions(self, request: pb.ReadVersionsRequest) -> pb.ReadVersionsResponse:  # noqa: N802 - generated name
         """Return the version of each requested key."""
         check_keys(request.keys)
-        return pb.ReadVersionsResponse(versions=await self._replica.read_versions(request.keys))
+        return pb.ReadVersionsResponse(versions=await self.replica.read_versions(request.keys))
 
     @_rpc_handler
     async def ReadRows(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:  # noqa: N802 - generated name
         """Return the rows for the requested keys."""
         check_keys(request.keys)
-        return pb.ReadRowsResponse(rows=lookup_results_to_pb(await self._replica.read_rows(request.keys)))
+        return pb.ReadRowsResponse(rows=lookup_results_to_pb(await self.replica.read_rows(request.keys)))
 
     @_rpc_handler
     async def ApplyRows(self, request: pb.ApplyRowsRequest) -> pb.ApplyRowsResponse:  # noqa: N802 - generated name
         """Store the rows that are newer than the local ones."""
-        await self._replica.apply_rows(rows_from_pb(request.rows), is_read_repair=request.is_read_repair)
+        await self.replica.apply_rows(rows_from_pb(request.rows), is_read_repair=request.is_read_repair)
         return pb.ApplyRowsResponse()
 
     @_rpc_handler
-    async def DescribeReplica(self, _request: pb.DescribeReplicaRequest) -> pb.DescribeReplicaResponse:  # noqa: N802 - generated name
+    async def DescribeReplica(self, request: pb.DescribeReplicaRequest) -> pb.DescribeReplicaResponse:  # noqa: N802 - generated name
         """Return what a peer must know before it relies on this replica's rows."""
-        status = await self._replica.describe(self._get_members)
+        status, replicas = await self.replica.describe(replica_list_from_pb(request.replica_list), self._get_members)
         return pb.DescribeReplicaResponse(
             generation=status.generation,
             is_complete=status.is_complete,
             is_empty=status.is_empty,
             origin=status.origin,
             members=sorted(status.members),
+            replica_list=replica_list_to_pb(replicas),
         )
 
     @_rpc_handler
@@ -188,5 +217,5 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
         if request.after_key:
             check_key(request.after_key)
         rows_max = min(request.rows_max or PAGE_ROWS_MAX, PAGE_ROWS_MAX)
-        page = await self._replica.scan_rows(request.after_key, rows_max)
+        page = await self.replica.scan_rows(request.after_key, rows_max)
         return pb.ScanRowsResponse(rows=rows_to_pb(page.rows), next_after_key=page.next_after_key or b"")

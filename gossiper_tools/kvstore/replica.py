@@ -21,7 +21,13 @@ from antientropy.stores.base import EnforcedWatermarks
 from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.coordinator import Page
-from gossiper_tools.kvstore.errors import KvStoreError, StoppingError, StorageError, TooOldError
+from gossiper_tools.kvstore.errors import (
+    KvStoreError,
+    ReplicaListMismatchError,
+    StoppingError,
+    StorageError,
+    TooOldError,
+)
 from gossiper_tools.kvstore.limits import (
     COMMIT_BYTES_MAX,
     DISK_RECOVERY_SECONDS,
@@ -32,6 +38,7 @@ from gossiper_tools.kvstore.limits import (
     ROW_COST_BYTES,
     SCAN_SLICE_ROWS,
 )
+from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
@@ -84,10 +91,33 @@ class LocalReplica:
         await self._commit_batcher.close()
         self._commit_thread.shutdown()
 
-    async def describe(self, get_members: Callable[[], frozenset[str]]) -> ReplicaStatus:
-        """Return the status of this replica. ``get_members`` is called once the node has joined the cluster."""
+    async def describe(
+        self, entries: Sequence[ReplicaEntry], get_members: Callable[[], frozenset[str]]
+    ) -> tuple[ReplicaStatus, ReplicaList]:
+        """Merge a peer's list of replicas durably, and describe this replica.
+
+        Args:
+            entries: The peer's list.
+            get_members: Returns the nodes that may hold rows. It is called once the node has joined the cluster.
+
+        Returns:
+            The status and the merged list.
+        """
         await self._bootstrap.wait_initialized()
-        return self._bootstrap.describe(get_members())
+        self._bootstrap.merge_replicas(entries)
+        await self._bootstrap.save_replicas()
+        return self._bootstrap.describe(get_members()), self._bootstrap.replicas
+
+    async def check_list(self, digest: str) -> None:
+        """Check that a coordinator counts its quorum over the same replicas as this node.
+
+        Raises:
+            ReplicaListMismatchError: ``digest`` is not that of this node's list of replicas.
+        """
+        await self._bootstrap.wait_initialized()
+        await self._bootstrap.save_replicas()
+        if digest != self._bootstrap.replicas.digest:
+            raise ReplicaListMismatchError("the replica and the coordinator have different lists of replicas")
 
     # --- Reads (point reads run on the event loop, which is faster than switching threads) ---
 
@@ -179,11 +209,7 @@ class LocalReplica:
             rows = [row for row in rows if not is_row_expired(row, purge_watermarks)]
             if any(is_below(row.token, row.version, purge_watermarks) for row in rows):
                 raise TooOldError(_TOO_OLD_MESSAGE)
-            await asyncio.to_thread(self._apply_from_repair, rows)
-
-    def _apply_from_repair(self, rows: Sequence[Row]) -> None:
-        self._store.apply(rows, from_repair=True)
-        self._bootstrap.record_commit()
+            await asyncio.to_thread(self._store.apply, rows, from_repair=True)
 
     async def _commit(self, writes: list[Sequence[Row]]) -> Sequence[KvStoreError | None]:
         """Commit a batch of writes, and return an error or None for each."""
@@ -223,7 +249,6 @@ class LocalReplica:
         """Apply rows, and return True if the store rejected any of them."""
         rejected_before = self._store.rows_rejected
         self._store.apply(rows)
-        self._bootstrap.record_commit()
         return self._store.rows_rejected > rejected_before
 
     @property

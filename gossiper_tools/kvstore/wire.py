@@ -23,9 +23,11 @@ from gossiper_tools.kvstore.limits import (
     KEY_BYTES_MAX,
     MUTATIONS_BYTES_MAX,
     MUTATIONS_PER_CALL_MAX,
+    REPLICA_LIST_ENTRIES_MAX,
     ROWS_PER_CALL_MAX,
     VALUE_BYTES_MAX,
 )
+from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.versions import VERSION_MAX
 from peerkit.rpc.channels import describe_connection_error
@@ -176,3 +178,25 @@ def check_keys(keys: Sequence[bytes]) -> None:
         raise InvalidRequestError(f"a request must contain 1 to {ROWS_PER_CALL_MAX} keys, got {len(keys)}")
     for key in keys:
         check_key(key)
+
+
+def replica_list_to_pb(replicas: ReplicaList) -> list[pb.ReplicaEntry]:
+    """Convert a list of replicas to messages."""
+    return [pb.ReplicaEntry(**entry._asdict()) for entry in replicas.entries.values()]
+
+
+def replica_list_from_pb(messages: Sequence[pb.ReplicaEntry]) -> list[ReplicaEntry]:
+    """Validate a peer's list of replicas.
+
+    Returns:
+        The entries of the list.
+
+    Raises:
+        InvalidRequestError: The list is too long, or has a malformed host ID or endpoint.
+    """
+    if len(messages) > REPLICA_LIST_ENTRIES_MAX:
+        raise InvalidRequestError(f"expected at most {REPLICA_LIST_ENTRIES_MAX} replicas, got {len(messages)}")
+    entries = [ReplicaEntry(item.host_id, item.generation, item.endpoint, item.retired_generation) for item in messages]
+    if not all(entry.is_valid for entry in entries):
+        raise InvalidRequestError("the list of replicas has a malformed host ID or endpoint")
+    return entries

@@ -158,6 +158,17 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         for member in view.members
         if member.alive and not member.serving
     ]
+    absent_host_ids = {
+        host_id
+        for member in view.members
+        if member.alive
+        for host_id in member.values.get("absent-members", "").split()
+    }
+    notes += [
+        f"host ID {escape_unprintable(host_id)} is down and has no known address, but still counts as a member; "
+        "start it, or run nodetool removenode"
+        for host_id in sorted(absent_host_ids)
+    ]
     if open_members := [addresses.format(member.endpoint) for member in view.members if member.is_tls_optional]:
         notes.append(
             f"tls_optional is set on {len(open_members)} of {len(view.members)} nodes, which accept peers and clients "

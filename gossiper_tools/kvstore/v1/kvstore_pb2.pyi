@@ -8,7 +8,8 @@ listener, which also carries gossip. Keys and values are bytes. The limits are i
 
 In addition to its gRPC status, a rejected call carries a reason code in the trailing metadata `kvstore-reason`:
 invalid_request, not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
-wrong_cluster, stopping or bootstrapping. UNAVAILABLE without a reason code indicates a network failure.
+wrong_cluster, stopping or bootstrapping, and between nodes also replica_list_mismatch. UNAVAILABLE without a reason
+code indicates a network failure.
 """
 
 from collections import abc as _abc
@@ -308,19 +309,57 @@ class ReplicaView(_message.Message):
 Global___ReplicaView: _TypeAlias = ReplicaView  # noqa: Y015
 
 @_typing.final
+class ReplicaEntry(_message.Message):
+    """One host ID in a node's durable list of replicas. It counts toward majorities if `generation` is the higher number."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    RETIRED_GENERATION_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    generation: _builtins.int
+    """The generation and the endpoint of the node's latest known run."""
+    endpoint: _builtins.str
+    retired_generation: _builtins.int
+    """The generation up to which the node has left, was removed or was replaced."""
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        endpoint: _builtins.str = ...,
+        retired_generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "retired_generation", b"retired_generation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicaEntry: _TypeAlias = ReplicaEntry  # noqa: Y015
+
+@_typing.final
 class DescribeReplicaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    REPLICA_LIST_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
+    @_builtins.property
+    def replica_list(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaEntry]:
+        """The caller's list of replicas, which the replica merges into its own before it responds."""
+
     def __init__(
         self,
         *,
         cluster_name: _builtins.str = ...,
+        replica_list: _abc.Iterable[Global___ReplicaEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "replica_list", b"replica_list"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -335,6 +374,7 @@ class DescribeReplicaResponse(_message.Message):
     IS_EMPTY_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    REPLICA_LIST_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """The gossip generation, which changes when the node restarts."""
     is_complete: _builtins.bool
@@ -347,6 +387,8 @@ class DescribeReplicaResponse(_message.Message):
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The endpoints of all replicas that the node knows, including its own and those that are down."""
 
+    @_builtins.property
+    def replica_list(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaEntry]: ...
     def __init__(
         self,
         *,
@@ -355,10 +397,11 @@ class DescribeReplicaResponse(_message.Message):
         is_empty: _builtins.bool = ...,
         origin: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
+        replica_list: _abc.Iterable[Global___ReplicaEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_complete", b"is_complete", "is_empty", b"is_empty", "members", b"members", "origin", b"origin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_complete", b"is_complete", "is_empty", b"is_empty", "members", b"members", "origin", b"origin", "replica_list", b"replica_list"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -370,7 +413,10 @@ class ReadVersionsRequest(_message.Message):
 
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    LIST_DIGEST_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
+    list_digest: _builtins.str
+    """The digest of the coordinator's list of replicas. A replica with another list rejects the call."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -378,10 +424,11 @@ class ReadVersionsRequest(_message.Message):
         *,
         cluster_name: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        list_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "keys", b"keys", "list_digest", b"list_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -415,7 +462,9 @@ class ReadRowsRequest(_message.Message):
 
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    LIST_DIGEST_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
+    list_digest: _builtins.str
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -423,10 +472,11 @@ class ReadRowsRequest(_message.Message):
         *,
         cluster_name: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        list_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "keys", b"keys", "list_digest", b"list_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -463,9 +513,11 @@ class ApplyRowsRequest(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
     IS_READ_REPAIR_FIELD_NUMBER: _builtins.int
+    LIST_DIGEST_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     is_read_repair: _builtins.bool
     """Set if the rows were read from another replica, in which case they may predate the last repair."""
+    list_digest: _builtins.str
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Row]: ...
     def __init__(
@@ -474,10 +526,11 @@ class ApplyRowsRequest(_message.Message):
         cluster_name: _builtins.str = ...,
         rows: _abc.Iterable[Global___Row] | None = ...,
         is_read_repair: _builtins.bool = ...,
+        list_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "is_read_repair", b"is_read_repair", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "is_read_repair", b"is_read_repair", "list_digest", b"list_digest", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -505,20 +558,23 @@ class ScanRowsRequest(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     AFTER_KEY_FIELD_NUMBER: _builtins.int
     ROWS_MAX_FIELD_NUMBER: _builtins.int
+    LIST_DIGEST_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     after_key: _builtins.bytes
     """The page starts after this key. Empty for the first page."""
     rows_max: _builtins.int
+    list_digest: _builtins.str
     def __init__(
         self,
         *,
         cluster_name: _builtins.str = ...,
         after_key: _builtins.bytes = ...,
         rows_max: _builtins.int = ...,
+        list_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_key", b"after_key", "cluster_name", b"cluster_name", "rows_max", b"rows_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_key", b"after_key", "cluster_name", b"cluster_name", "list_digest", b"list_digest", "rows_max", b"rows_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

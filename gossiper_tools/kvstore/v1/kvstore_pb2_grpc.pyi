@@ -8,7 +8,8 @@ listener, which also carries gossip. Keys and values are bytes. The limits are i
 
 In addition to its gRPC status, a rejected call carries a reason code in the trailing metadata `kvstore-reason`:
 invalid_request, not_enough_replicas, replica_failure, write_timeout, read_timeout, storage, overloaded, too_old,
-wrong_cluster, stopping or bootstrapping. UNAVAILABLE without a reason code indicates a network failure.
+wrong_cluster, stopping or bootstrapping, and between nodes also replica_list_mismatch. UNAVAILABLE without a reason
+code indicates a network failure.
 """
 
 from collections import abc as _abc

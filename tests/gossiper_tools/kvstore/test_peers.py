@@ -19,6 +19,7 @@ from gossiper_tools.kvstore.errors import (
     InvalidRequestError,
     KvStoreError,
     OverloadedError,
+    ReplicaListMismatchError,
     UnreachableError,
     WrongClusterError,
 )
@@ -50,7 +51,7 @@ class Peer:
 
     def connect_replica(self, endpoint: str, cluster_name: str = "test") -> RemoteReplica:
         config = KvStoreConfig(data_dir=Path("unused"), cluster_name=cluster_name, write_timeout_seconds=5.0)
-        return RemoteReplica(endpoint, self.transport, config)
+        return RemoteReplica(endpoint, self.transport, config, self.bootstrap)
 
 
 @pytest.fixture
@@ -127,7 +128,8 @@ def make_row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", 
     ],
 )
 async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, invalid_rows: list[pb.Row], text: str) -> None:
-    request = pb.ApplyRowsRequest(cluster_name="test", rows=[make_row_message(key=b"good"), *invalid_rows])
+    rows = [make_row_message(key=b"good"), *invalid_rows]
+    request = pb.ApplyRowsRequest(cluster_name="test", rows=rows, list_digest=peer.bootstrap.replicas.digest)
     async with grpc.aio.insecure_channel(peer.endpoint) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await pb_grpc.ReplicaServiceStub(channel).ApplyRows(request, timeout=10)
@@ -196,3 +198,19 @@ async def test_writes_to_a_hung_peer_are_bounded(peer: Peer) -> None:
         peer.transport.reconnect(replica.endpoint)
         results = await asyncio.gather(*pending_calls, return_exceptions=True)
         assert all(isinstance(result, KvStoreError) for result in results)
+
+
+async def test_call_with_another_list_of_replicas_is_rejected(peer: Peer) -> None:
+    request = pb.ApplyRowsRequest(cluster_name="test", rows=[make_row_message()], list_digest="other")
+    with pytest.raises(ReplicaListMismatchError):
+        await peer.transport.call(peer.endpoint, "ApplyRows", request, 10.0)
+    assert not peer.store.row_count
+
+
+@pytest.mark.parametrize("host_ids", [["b", "c\n"], [f"b{number}" for number in range(513)]], ids=["malformed", "long"])
+async def test_invalid_list_of_replicas_is_rejected_in_full(peer: Peer, host_ids: list[str]) -> None:
+    entries = [pb.ReplicaEntry(host_id=host_id, generation=1) for host_id in host_ids]
+    request = pb.DescribeReplicaRequest(cluster_name="test", replica_list=entries)
+    with pytest.raises(InvalidRequestError):
+        await peer.transport.call(peer.endpoint, "DescribeReplica", request, 10.0)
+    assert list(peer.bootstrap.replicas.entries) == ["a"]

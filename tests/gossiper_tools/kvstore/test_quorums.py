@@ -262,3 +262,161 @@ def test_removed_node_that_kept_running_serves_no_old_rows_when_it_rejoins(is_pu
         assert nodes.is_bootstrapping(3) or not is_purged
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("variant", ["new host id", "same host id", "replace"])
+def test_node_that_ran_on_an_empty_directory_does_not_trust_its_original_one(variant: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await nodes.stop(1)
+        machine = nodes.machines[1]
+        host_id, original = machine.host_id, machine.directory.rename(machine.directory.with_name("volume"))
+        machine.directory.mkdir()
+        if variant != "same host id":
+            machine.reset_as_new_node()
+        machine.replaces = host_id if variant == "replace" else None
+        await nodes.start(1)
+        await nodes.wait_until_complete(1, 2, 3)
+        await nodes.stop(3)
+        await put_on(nodes, 1, 2)
+        await nodes.stop(1, 2)
+        shutil.rmtree(machine.directory)
+        original.rename(machine.directory)
+        machine.host_id = host_id
+        await nodes.start(3)
+        await nodes.start(1)
+        await assert_never_missed(nodes, 1, 3)
+        await nodes.start(2)
+        await assert_recovers(nodes, 1, 2, 3)
+        assert nodes[2].membership.placement().majority == (2, 3)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_paused", [False, True], ids=["restarts", "resumes"])
+def test_replaced_node_cannot_use_its_old_majority(is_paused: bool) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        if is_paused:
+            nodes.machines[1].pause()
+        else:
+            await nodes.machines[1].crash()
+        await asyncio.sleep(30)
+        await nodes.start(4, replace=nodes.machines[1].host_id)
+        await nodes.wait_until_complete(2, 3, 4)
+        await nodes.stop(3)
+        await put_on(nodes, 4, 2)
+        await nodes.stop(2, 4)
+        await nodes.start(3)
+        nodes.machines[1].resume()
+        await nodes.machines[1].start()
+        await assert_never_missed(nodes, 1, 3)
+        assert nodes.is_bootstrapping(1)
+        with pytest.raises(KvStoreError):
+            await nodes.put(1, KEY, b"Rome")
+        await nodes.start(2, 4, replace=None)
+        await assert_recovers(nodes, 2, 3, 4)
+
+    run_scenario(scenario)
+
+
+async def lose_track_of_node_1(nodes: SimulatedNodes, cause: str) -> None:
+    """Leave the only copy of the write on node 1, which is down, and make gossip forget that node."""
+    await nodes.start(1, 2, 3)
+    await nodes.stop(3)
+    await put_on(nodes, 1, 2)
+    await nodes.stop(1)
+    if cause == "address taken":
+        nodes.machines[3].endpoint = nodes.machines[1].endpoint
+        nodes.machines[1].move()
+        await nodes.start(3)
+        await asyncio.sleep(5)
+    await nodes.stop(2)
+    nodes.machines[2].lose_rows()
+    if cause == "saved peers expired":
+        for number in (2, 3):
+            (nodes.machines[number].gossip_directory / "gossip.peers").unlink()
+    await nodes.start(2, 3)
+
+
+@pytest.mark.parametrize("cause", ["address taken", "saved peers expired"])
+def test_node_that_gossip_has_forgotten_is_still_waited_for(cause: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await lose_track_of_node_1(nodes, cause)
+        await assert_never_missed(nodes, 2, 3)
+        await nodes.start(1)
+        await assert_recovers(nodes, 1, 2, 3)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("cause", ["address taken", "saved peers expired"])
+def test_node_that_gossip_has_forgotten_is_shown_and_can_be_removed(cause: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await lose_track_of_node_1(nodes, cause)
+        await asyncio.sleep(5)
+        host_id = nodes.machines[1].host_id
+        assert [target.host_id for target in nodes[3].list_absent_members()] == [host_id]
+        await nodes.run(3, nodes[3].remove_absent_member(host_id))
+        await nodes.wait_until_complete(2, 3)
+        assert not nodes[2].list_absent_members()
+
+    run_scenario(scenario)
+
+
+def test_backup_from_before_a_repair_is_recognized() -> None:
+    async def repair(nodes: SimulatedNodes) -> None:
+        async for _ in nodes[1].repair.repair(KEYSPACE):
+            pass
+
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 1, 3)
+        rows = nodes.machines[2].directory / "rows"
+        backup = shutil.copytree(rows, rows.with_name("backup"))
+        await nodes.run(1, repair(nodes))
+        await nodes.machines[2].crash()
+        await nodes.stop(1, 3)
+        shutil.rmtree(rows)
+        backup.rename(rows)
+        await nodes.start(2)
+        assert nodes.is_bootstrapping(2)
+
+    run_scenario(scenario)
+
+
+def test_cluster_without_a_complete_node_recovers_after_the_missing_one_is_removed() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 1, 3)
+        await nodes.stop(1, 2, 3)
+        for number in (1, 2):
+            (nodes.machines[number].directory / MARKER_NAME).unlink()
+        await nodes.start(1, 2)
+        await asyncio.sleep(30)
+        assert nodes.is_bootstrapping(1)
+        await remove(nodes, 1, 3)
+        await assert_recovers(nodes, 1, 2)
+
+    run_scenario(scenario)
+
+
+def test_requests_succeed_while_nodes_join_restart_and_move() -> None:
+    async def change(nodes: SimulatedNodes) -> None:
+        await nodes.start(4)
+        await nodes.wait_until_complete(1, 2, 3, 4)
+        await nodes.stop(3)
+        nodes.machines[3].move()
+        await nodes.start(3)
+        await asyncio.sleep(5)
+
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        changes = asyncio.create_task(change(nodes))
+        while not changes.done():
+            await nodes.put(1, KEY, VALUE)
+            assert await nodes.get(2, KEY) == VALUE
+            await asyncio.sleep(0.1)
+        await changes
+
+    run_scenario(scenario)
