@@ -272,7 +272,11 @@ class BaseRowStore(ABC, Generic[Transaction, Reader]):
         return len(added)
 
     def set_commit_hook(self, hook: Callable[[], None]) -> None:
-        """Call ``hook`` after each transaction of :meth:`apply`, in the writing thread. Its errors reach the writer."""
+        """Set the function to call after each transaction of :meth:`apply`.
+
+        Args:
+            hook: Runs in the writing thread, while the write lock is held. Its errors reach the writer.
+        """
         self._commit_hook = hook
 
     def _remove_rows(self, select: Callable[[Transaction], Iterable[RowHeader]]) -> list[RowHeader]:

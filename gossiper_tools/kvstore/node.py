@@ -432,12 +432,19 @@ class KvStoreNode:
             ) from None
 
     def list_absent_members(self) -> list[RemovalTarget]:
-        """Return the replicas that count toward majorities although gossip does not know them."""
+        """List the replicas that count toward majorities although gossip does not know them.
+
+        Returns:
+            The host ID, and the last known endpoint and generation, of each.
+        """
         entries = self.membership.list_absent_replicas()
         return [RemovalTarget(entry.host_id, entry.endpoint, entry.generation, "") for entry in entries]
 
     async def remove_absent_member(self, host_id: str) -> None:
         """Retire a replica that gossip does not know. The other nodes learn of it when they merge their lists.
+
+        Args:
+            host_id: The full host ID, from :meth:`list_absent_members`.
 
         Raises:
             LifecycleError: The removal cannot be written to disk.
