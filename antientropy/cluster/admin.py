@@ -63,6 +63,14 @@ class AdministeredNode(Protocol):
     # ruff: enable[D102]
 
 
+def is_removable_by_gossip(gossiper: AsyncGossiper, member: Member) -> bool:
+    """Return True if gossip still lists ``member``, in a generation whose removal also covers its entry."""
+    return any(
+        view.host_id == member.host_id and view.status != Status.REMOVED and view.generation >= member.last_generation
+        for view in gossiper.members()
+    )
+
+
 class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     """The gRPC service through which ``nodetool`` inspects the partitions of a node and follows its handoff.
 
@@ -221,9 +229,9 @@ class ShardedGossipAdmin(GossipAdmin):
         member = node.roster.members.get(self._expand_host_id(name))
         if member is None:
             return super()._find_removal_target(name)
-        if any(view.host_id == member.host_id and view.status != Status.REMOVED for view in node.gossiper.members()):
+        if is_removable_by_gossip(node.gossiper, member):
             return super()._find_removal_target(member.host_id)
-        return RemovalTarget(member.host_id, member.endpoint, member.generation, "")  # Gossip has forgotten it.
+        return RemovalTarget(member.host_id, member.endpoint, member.last_generation, "")
 
     async def _remove(self, request: gossip_pb.RemoveRequest) -> gossip_pb.RemoveResponse:
         node, members = self._sharded_node, self._sharded_node.roster.members

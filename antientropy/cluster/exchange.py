@@ -18,7 +18,7 @@ from typing import Final
 import grpc
 
 from antientropy.cluster import codec
-from antientropy.cluster.ring import DIGEST_KEY, Ring
+from antientropy.cluster.ring import DIGEST_KEY, GONE_STATUSES, Ring
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import Member, PartitionState, Roster
 from antientropy.core.tokens import TokenRange
@@ -39,7 +39,6 @@ CONSENT_KEY: Final = "antientropy.consent"
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
 _TIMEOUT_SECONDS: Final = 5.0
-_GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVING, Status.REMOVED})
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,14 +244,14 @@ class RosterExchange:
         """
         ring, removals = self._ring, Roster()
         for view in views:
-            gone = [(view.host_id or "", view.generation)] if view.status in _GONE_STATUSES else []
+            gone = [(view.host_id or "", view.generation)] if view.status in GONE_STATUSES else []
             for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
                 member = ring.roster.members.get(host_id)
                 if member is None or host_id == ring.host_id or member.joined > generation:
                     continue
                 order = self._gossiper.get_removal_order(view.endpoint)
                 # The state that announces a removal has a higher generation than the member that the order names.
-                removed_generation = min(generation, member.generation) if order else generation
+                removed_generation = min(generation, member.last_generation) if order else generation
                 proof = order or view.get(CONSENT_KEY) or ""
                 removal = Roster(removed={host_id: removed_generation}, proofs={host_id: proof})
                 roster = ring.roster.merge(removals)
@@ -313,7 +312,7 @@ class RosterExchange:
             may_have_rows = (
                 view.get(DIGEST_KEY) is not None or view.host_id in roster.members or not view.states_version
             )
-            is_relevant = view.confirmed and view.status not in _GONE_STATUSES and view.endpoint != gossiper.endpoint
+            is_relevant = view.confirmed and view.status not in GONE_STATUSES and view.endpoint != gossiper.endpoint
             if is_relevant and may_have_rows and not (view.alive and view.get(DIGEST_KEY) == ring.digest):
                 return f"waiting for {view.endpoint}" + ("" if view.alive else ", which is down; start it or remove it")
         if down := [member.endpoint for member in roster.members.values() if not ring.is_member_alive(member.host_id)]:

@@ -35,7 +35,7 @@ from antientropy.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowStore
 from antientropy.v1 import repair_pb2 as pb
-from gossiper import AsyncGossiper
+from gossiper import AsyncGossiper, Status
 
 if TYPE_CHECKING:
     from antientropy.cluster.signatures import RosterSignatures
@@ -51,6 +51,7 @@ REMOVED_MESSAGE: Final = (
     "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
     "an empty store and an empty data directory"
 )
+GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVING, Status.REMOVED})
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
 
 
@@ -253,15 +254,16 @@ class Ring:
         await self.update(change)
 
     def verify(self, other: Roster) -> Roster:
-        """Return ``other`` without the proofs that are invalid or not needed.
+        """Return the part of ``other`` that may be merged.
 
         Raises:
             PeerMessageError: With TLS, ``other`` has a change that is not signed by its member or by an operator.
         """
         if self.signatures is None:
             return replace(other, proofs={})
-        alive_ids = {view.host_id or "" for view in self._gossiper.members() if view.alive} | {self.host_id}
-        return self.signatures.verify(self.roster, other, alive_ids, self.reported_removals)
+        views = sorted(self._gossiper.members(), key=lambda view: view.alive)  # A host ID may have several endpoints.
+        liveness = {view.host_id or "": view.alive for view in views if view.status not in GONE_STATUSES}
+        return self.signatures.verify(self.roster, other, liveness | {self.host_id: True}, self.reported_removals)
 
     async def _commit(self, roster: Roster, host_id: str) -> None:
         member = roster.members[host_id]

@@ -21,6 +21,7 @@ from antientropy.cluster.admin import (
     ShardedGossipAdmin,
     ShardedRepairAdmin,
     build_ring_overview,
+    is_removable_by_gossip,
 )
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
@@ -43,7 +44,7 @@ from antientropy.limits import REPLICAS_MAX
 from antientropy.replica.indexed import in_thread
 from antientropy.rpc.transport import PeerTransport
 from antientropy.stores.base import RowStore
-from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport, Status
+from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -551,9 +552,12 @@ class ShardedNode(ReplicaNode):
             agreeing_ids = {peer for peer, removed in self._ring.reported_removals.items() if host_id in removed}
             self._check_removal(host_id, len({self._ring.host_id, *replies, *agreeing_ids}))
         self._check_order(member, order)
-        if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
+        removal = Roster(removed={host_id: member.last_generation}, proofs={host_id: order})
+        if not self.roster.merge(removal).is_removed(member):
+            raise ClusterError(f"cannot remove {host_id}: the list of removed members is full of later generations")
+        if is_removable_by_gossip(self.gossiper, member):
             self.gossiper.remove(host_id, order=order)
-        await self._ring.merge(Roster(removed={host_id: member.generation}, proofs={host_id: order}))
+        await self._ring.merge(removal)
         await self._exchange.exchange_with(self.roster.members)
 
     def _check_order(self, member: Member, order: str) -> None:
@@ -563,7 +567,7 @@ class ShardedNode(ReplicaNode):
             return
         if not order:
             raise ClusterError(f"cannot remove {member.host_id}: with TLS, an operator must sign; use nodetool --tls")
-        if error := signatures.find_proof_error(order, member.host_id, member.generation, member, is_in_use=True):
+        if error := signatures.find_proof_error(order, member.host_id, member.last_generation, member, is_in_use=True):
             raise ClusterError(f"cannot remove {member.host_id}: {error}")
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:

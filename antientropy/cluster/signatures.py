@@ -17,7 +17,7 @@ from typing import Final
 from antientropy.cluster import codec
 from antientropy.core.roster import Member, Roster
 from antientropy.errors import PeerMessageError
-from antientropy.limits import REMOVED_MEMBERS_MAX
+from antientropy.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 from peerkit.tls.credentials import Tls
 from peerkit.tls.orders import verify_order
 from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify_signature
@@ -25,6 +25,8 @@ from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify
 _ENTRY_PURPOSE: Final = "roster entry"
 _CONSENT_PURPOSE: Final = "roster removal"
 _CONSENT_PREFIX: Final = "consent "
+#: The number of removals beyond which those of unknown members are ignored, so that invented ones cannot fill the list.
+_HISTORY_MAX: Final = REMOVED_MEMBERS_MAX - RING_MEMBERS_MAX
 
 
 class RosterSignatures:
@@ -55,49 +57,46 @@ class RosterSignatures:
         return _CONSENT_PREFIX + " ".join((*sign(self._tls, _CONSENT_PURPOSE, text.encode()), text))
 
     def verify(
-        self, local: Roster, other: Roster, alive_ids: Collection[str], reports: Mapping[str, Collection[str]]
+        self, local: Roster, other: Roster, liveness: Mapping[str, bool], reports: Mapping[str, Collection[str]]
     ) -> Roster:
         """Verify everything in ``other`` that would change ``local``.
 
         Args:
             local: This member's roster.
             other: The roster to merge into it.
-            alive_ids: The host IDs that gossip considers alive.
+            liveness: Whether each member that gossip knows is alive, by host ID. Departed members are not included.
             reports: The host IDs that each member has reported as removed, in a reply that only it could have sent.
 
         Returns:
-            A copy of ``other`` that has only the valid proofs of new removals.
+            The part of ``other`` that is new and has been verified.
 
         Raises:
             PeerMessageError: An entry is not signed by its member, or a member is removed without a proof.
         """
-        for member in other.members.values():
-            known = local.members.get(member.host_id)
-            is_known = known is not None and (
-                member.version < known.version
-                or (member, member.certificate, member.signature) == (known, known.certificate, known.signature)
-            )
-            if not (is_known or local.is_removed(member) or self._tls.optional):
+        members = {host_id: member for host_id, member in other.members.items() if _is_new(local, member)}
+        if not self._tls.optional:
+            for member in members.values():
                 self._verify_entry(member)
-        proofs = {}
-        is_overflowing = len(local.removed.keys() | other.removed.keys()) > REMOVED_MEMBERS_MAX
+        removed, proofs = {}, {}
         for host_id, generation in other.removed.items():
             if generation <= local.removed.get(host_id, -1):
                 continue
-            target, is_alive = local.members.get(host_id) or other.members.get(host_id), host_id in alive_ids
-            voters = [voter for voter in local.members if voter in alive_ids and voter != host_id]
+            target = local.members.get(host_id) or members.get(host_id)
+            voters = [voter for voter in local.members if liveness.get(voter) and voter != host_id]
             is_confirmed = not voters or 2 * sum(host_id in reports.get(voter, ()) for voter in voters) > len(voters)
-            proof = other.proofs.get(host_id, "")
-            error = self.find_proof_error(proof, host_id, generation, target, is_in_use=is_alive and not is_confirmed)
+            proof, is_in_use = other.proofs.get(host_id, ""), liveness.get(host_id, False) and not is_confirmed
+            error = self.find_proof_error(proof, host_id, generation, target, is_in_use=is_in_use)
             # Old removals have no proof. They are history that a newcomer needs, and harm nobody that it knows.
-            has_effect = is_overflowing or (is_alive if target is None else target.joined <= generation)
-            if not error:
-                proofs[host_id] = proof
-            elif has_effect and not self._tls.optional:
+            has_effect = host_id in liveness if target is None else target.joined <= generation
+            if error and has_effect and not self._tls.optional:
                 raise PeerMessageError(
                     f"rejected the removal of {host_id}: {error}; if it is gone, run nodetool removenode on this node"
                 )
-        return replace(other, proofs=proofs)
+            if has_effect or len(local.removed) + len(removed) < _HISTORY_MAX:
+                removed[host_id] = generation
+                if not error:
+                    proofs[host_id] = proof
+        return Roster(other.created_at, members, removed, proofs)
 
     def _verify_entry(self, member: Member) -> None:
         data = codec.serialize_entry(member)
@@ -148,3 +147,12 @@ class RosterSignatures:
         removals = json.loads(text) if signer.can_use_host_id(host_id) else None
         is_covered = isinstance(removals, dict) and removals.get(host_id) == generation
         return "" if is_covered else f"{signer} cannot consent to it"
+
+
+def _is_new(local: Roster, member: Member) -> bool:
+    """Return True if merging ``member`` would change the entry in ``local``, or its signature."""
+    known = local.members.get(member.host_id)
+    if known is None or local.is_removed(member):
+        return not local.is_removed(member)
+    is_same = (member, member.certificate, member.signature) == (known, known.certificate, known.signature)
+    return member.version >= known.version and not is_same

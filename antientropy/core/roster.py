@@ -123,6 +123,11 @@ class Member:
         # must win, so that the member notices.
         return self.joined, self.sequence, -self.generation
 
+    @property
+    def last_generation(self) -> int:
+        """The generation that a removal of this member must name. A malicious member may claim to have joined later."""
+        return max(self.joined, self.generation)
+
     def find_partitions(self, *states: PartitionState) -> list[int]:
         """Return the partitions that are in one of ``states``, in ascending order."""
         return [partition for partition, state in enumerate(self.partitions) if state in states]

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from certificates import Authority, sign_removal
@@ -14,6 +15,8 @@ from sharded_nodes import ShardedCluster, in_cluster
 
 from antientropy import ClusterError
 from antientropy.cluster import codec
+from antientropy.cluster.admin import ShardedGossipAdmin
+from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.signatures import RosterSignatures
 from antientropy.core.roster import Member, Roster
 from antientropy.errors import PeerMessageError
@@ -139,10 +142,43 @@ async def test_member_cannot_remove_another_from_the_roster(secure: SecureCluste
     await secure.assert_rejected(secure.with_removal("consent x"), "rejected the removal")
     await secure.assert_rejected(secure.with_removal(own_order), "only operators")
     await secure.assert_rejected(secure.with_removal(secure.attacker.sign_consent([(VICTIM, generation)])), "consent")
-    junk = {f"junk{number}": 2**62 for number in range(REMOVED_MEMBERS_MAX)}
-    await secure.send(1, replace(secure.cluster[3].roster, removed={"history": 1}))
+
+
+@in_secure_cluster
+async def test_malicious_member_cannot_prevent_its_removal_from_the_roster(secure: SecureCluster) -> None:
+    cluster = secure.cluster
+    roster = cluster[3].roster
+    await cluster.kill(3)
+    entry = secure.attacker.sign_entry(replace(roster.members[ATTACKER], joined=2**62))
+    invented = {f"invented{number}": 2**63 for number in range(REMOVED_MEMBERS_MAX)}
+    await secure.send(1, replace(roster.with_member(entry), removed=invented))
+    await asyncio.sleep(10)
+    target = ShardedGossipAdmin(cluster[1], None)._find_removal_target(ATTACKER)
+    order = Order("remove", ATTACKER, target.generation, int(cluster.now()) + 60, target.endpoint)
+    await cluster[1].remove(ATTACKER, order=sign_order(secure.operator, order))
+    await cluster.settle()
+
+
+@in_secure_cluster
+async def test_only_verified_roster_entries_are_merged(secure: SecureCluster) -> None:
+    """The entry of a removed member is not verified. It must not return when the removal is forgotten."""
+    roster = secure.cluster[3].roster
+    await secure.send(1, replace(roster, removed={"invented": 5}))
+    unsigned = replace(secure.victim, host_id="invented", joined=1)
+    assert not secure.cluster[1]._ring.verify(roster.with_member(unsigned)).members
+
+
+@in_secure_cluster
+async def test_newcomer_rejects_the_unsigned_removal_of_a_member_that_is_down(secure: SecureCluster) -> None:
+    cluster = secure.cluster
+    await cluster.kill(2)
+    with patch.object(RosterExchange, "_merge_from", AsyncMock(return_value=False)):
+        await secure.start(4)
+        await cluster.wait_until(lambda: any(view.host_id == VICTIM for view in cluster[4].gossiper.members()))
+    forged = Roster(members={ATTACKER: cluster[3].roster.members[ATTACKER]}, removed={VICTIM: 2**62})
+    assert VICTIM not in cluster[4].roster.members
     with pytest.raises(PeerMessageError, match="rejected the removal"):
-        await secure.send(1, replace(secure.cluster[3].roster, removed=junk))
+        await secure.send(4, forged)
 
 
 @in_secure_cluster
