@@ -7,12 +7,14 @@ intermediate certificate authorities (CAs) follow it.
 from __future__ import annotations
 
 import base64
+import datetime as dt
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import verification
@@ -137,14 +139,34 @@ def _build_path(chain: list[x509.Certificate], anchor: x509.Certificate) -> list
         .require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, None)
         .may_be_present(x509.KeyUsage, verification.Criticality.AGNOSTIC, _check_issuer_usage)
     )
+    valid_at = max(certificate.not_valid_before_utc for certificate in chain)
     verifier = (
         verification.PolicyBuilder()
-        .store(verification.Store([anchor]))
-        .time(max(certificate.not_valid_before_utc for certificate in (*chain, anchor)))
+        .store(verification.Store([anchor if anchor.not_valid_before_utc <= valid_at else _backdate(anchor)]))
+        .time(valid_at)
         .extension_policies(ca_policy=issuer_policy, ee_policy=verification.ExtensionPolicy.permit_all())
         .build_client_verifier()
     )
-    return verifier.verify(chain[0], chain[1:]).chain
+    return [*verifier.verify(chain[0], chain[1:]).chain[:-1], anchor]
+
+
+@lru_cache(maxsize=8)
+def _backdate(anchor: x509.Certificate) -> x509.Certificate:
+    """Return a stand-in for a CA certificate that was renewed with the same key after it had issued a chain.
+
+    A trust anchor is only a name and a key (RFC 5280, section 6.1.1), but the library also checks its dates. It does
+    not check the anchor's own signature.
+    """
+    builder = x509.CertificateBuilder(
+        anchor.issuer,
+        anchor.subject,
+        anchor.public_key(),  # type: ignore[arg-type]
+        anchor.serial_number,
+        dt.datetime(1970, 1, 1),  # noqa: DTZ001 - the constructor expects naive times in UTC
+        anchor.not_valid_after_utc.replace(tzinfo=None),
+        list(anchor.extensions),
+    )
+    return builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
 
 
 def _describe_error(error: verification.VerificationError) -> str:

@@ -487,3 +487,20 @@ def test_node_certificate_can_have_a_wildcard_and_a_new_identity(
     assert issue_node("--host-id", identity.name.upper()).identity.can_use_host_id(identity.name)
     for arguments in (["*.shop"], ["a*.shop.internal"], [".."], ["a", "--new", "--host-id", identity.name]):
         assert gossiper_main(["tls", "node", *arguments]) != 0
+
+
+def test_old_signature_stays_valid_after_the_authority_is_renewed_with_its_key(tmp_path: Path) -> None:
+    """cert-manager renews a CA in this way. Revocations and removals must outlive the certificates that signed them."""
+    old_ca = issue_ca("root")
+    renewed_ca = issue_ca("root", key=old_ca.key, hours=(-1, 1000))
+    verifier = Tls(mount_secret(tmp_path / "node", [issue(renewed_ca, "spiffe://shop/node/a")], renewed_ca))
+    for issuer in old_ca, issue_ca("root"):
+        operator = issue(issuer, "spiffe://shop/operator/alice", hours=(-100, -50))
+        signed = sign_unchecked([operator], "shop", "test", b"data")
+        with pytest.raises(SignatureError):
+            verify_signature(verifier, "test", *signed, b"data")
+        if issuer is old_ca:
+            assert verify_signature(verifier, "test", *signed, b"data", historical=True).name == "alice"
+        else:
+            with pytest.raises(SignatureError, match="no valid path"):
+                verify_signature(verifier, "test", *signed, b"data", historical=True)
