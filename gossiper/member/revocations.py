@@ -110,6 +110,7 @@ class Revocations:
         self._saved_lists: tuple[RevocationList, ...] = ()
         self._save_lock = asyncio.Lock()
         self._known_digests: dict[str, None] = {}
+        self._has_fetched_lists = False
         self._refusing_peer = ""
         """The peer that most recently rejected a request, possibly because this node has been revoked."""
         self._has_work = asyncio.Event()
@@ -147,16 +148,21 @@ class Revocations:
         """
         digests = {state.partition(",")[0] for state in published_states}
         short_seconds, peers = self._config.exchange_timeout_seconds, peers[:FETCHES_MAX]
-        has_reply = any(await asyncio.gather(*(self._fetch_from(peer, short_seconds) for peer in peers)))
-        is_missing = not has_reply and not digests.issubset(self._known_digests)
+        await asyncio.gather(*(self._fetch_from(peer, short_seconds) for peer in peers))
+
+        def is_missing() -> bool:
+            return bool(digests) and digests.isdisjoint(self._known_digests) and not self._has_fetched_lists
+
         for peer in peers:  # One at a time, because the link may be slow.
-            is_missing = is_missing and not await self._fetch_from(peer, FETCH_TIMEOUT_SECONDS)
+            if is_missing():
+                await self._fetch_from(peer, FETCH_TIMEOUT_SECONDS)
         await self._save()
         self._check_own_certificate()
-        if is_missing:
+        if is_missing():
             raise JoinError(
-                f"cannot fetch the revoked certificates from {', '.join(peers)}, and must not serve without them; "
-                "check the network, and start again"
+                f"cannot fetch a valid list of revoked certificates from {', '.join(peers)}, and must not serve "
+                "without it; check the network and `nodetool revocations`, and revoke its subjects again if the CA "
+                "has been replaced"
             )
 
     async def submit(self, text: str) -> None:
@@ -274,7 +280,9 @@ class Revocations:
             else:
                 accepted_lists.append(received)
         # The digest is computed from what was verified, so a peer cannot make this node ignore the lists of others.
-        self._remember_digest(compute_digest(accepted_lists))
+        if accepted_lists:
+            self._remember_digest(compute_digest(accepted_lists))
+            self._has_fetched_lists |= len(accepted_lists) == len(texts)
         return True
 
     def _accept(self, received: RevocationList) -> None:

@@ -84,7 +84,7 @@ def _report(
     confirmed, unconfirmed = outcome.split_members()
     is_saved = any(member.storage == "saved" for member in confirmed)
     lines = [*lines, f"Confirmed by {len(confirmed)} of {len(confirmed) + len(unconfirmed)} members"]
-    if not is_saved:
+    if confirmed and not is_saved:
         lines.append("No member has saved the revocations in a data directory, so they end when all members stop")
     options.show(
         {

@@ -18,8 +18,8 @@ from gossiper.v1.admin_pb2 import GetRevocationsResponse, MemberCertificate
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.render import format_endpoints, split_endpoint, to_single_line
 from peerkit.tls.credentials import CERTIFICATE_FILE, Tls
-from peerkit.tls.identity import NODE, OPERATOR, Identity, format_identity_uri
-from peerkit.tls.revocation import RevocationList, is_subject, parse_list, sign_list, verify_list
+from peerkit.tls.identity import NODE, OPERATOR, Identity, format_identity_uri, is_subject
+from peerkit.tls.revocation import RevocationList, parse_list, sign_list, verify_list
 from peerkit.tls.signatures import SignatureError, verify_certificate
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Outcome:
         if unconfirmed := [member.endpoint for member in list_unconfirmed(self.status)]:
             problems.append(
                 f"not confirmed by {format_endpoints(unconfirmed)}; gossip delivers the list when they are reachable, "
-                "which 'nodetool revocations' shows"
+                "which 'nodetool revocations' shows. A revoked member cannot confirm until it is renewed or removed"
             )
         if self.omitted_subjects:
             problems.append(
@@ -164,12 +164,15 @@ def classify_member(status: GetRevocationsResponse, member: MemberCertificate, s
 
 
 def list_unconfirmed(status: GetRevocationsResponse) -> list[MemberCertificate]:
-    """Return the members that should hold the same lists as the contacted node, but do not, or cannot save them."""
+    """Return the members that are not known to hold and to have saved the same lists as the contacted node.
+
+    A revoked member is among them. It may be cut off and still serving, or about to return with a renewed certificate.
+    """
     subjects = collect_subjects(status)
     return [
         member
         for member in status.members
-        if not member.departed and classify_member(status, member, subjects) not in {*_CONFIRMED, "revoked"}
+        if not member.departed and classify_member(status, member, subjects) not in _CONFIRMED
     ]
 
 

@@ -15,6 +15,7 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
 import base64
 import logging
+import os
 import ssl
 import threading
 import time
@@ -30,7 +31,16 @@ import grpc
 
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, format_rfc3339, get_logger
-from peerkit.tls.identity import NODE, Identity, RoleMap, canonicalize_uri, parse_roles, read_identity, resolve_uri
+from peerkit.tls.identity import (
+    NODE,
+    Identity,
+    RoleMap,
+    canonicalize_uri,
+    is_subject,
+    parse_roles,
+    read_identity,
+    resolve_uri,
+)
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -153,7 +163,14 @@ class Tls:
         return canonicalize_uri(subject, self._roles)
 
     def revoke(self, subjects: Iterable[str]) -> None:
-        """Reject the certificates with the given key ids or URIs from now on."""
+        """Reject the certificates with the given key ids or URIs from now on.
+
+        Raises:
+            ValueError: If ``subjects`` is not a collection of key ids and URIs. Nothing is revoked.
+        """
+        subjects = list(subjects)
+        if not all(map(is_subject, subjects)):
+            raise ValueError("expected a list in which each subject is a key id (sha256:...) or a URI (spiffe://...)")
         with self._lock:
             self.revoked = self.revoked.union(map(self.canonicalize_subject, subjects))
             listeners = list(self._revocation_listeners)
@@ -263,9 +280,14 @@ def get_shared_tls(directory: Path, optional: bool, roles: Iterable[str] = ()) -
     return _get_shared_tls(directory, optional, frozenset(roles))
 
 
+#: The shared instances. Every spelling of a directory's path must lead to the same one, which holds the revocations.
+_shared_by_real_path: Final[dict[tuple[str, bool, frozenset[str]], Tls]] = {}
+
+
 @cache
 def _get_shared_tls(directory: Path, optional: bool, roles: frozenset[str]) -> Tls:
-    return Tls(directory, optional=optional, roles=roles)
+    tls = Tls(directory, optional=optional, roles=roles)
+    return _shared_by_real_path.setdefault((os.path.realpath(directory), optional, roles), tls)
 
 
 # -- loading the files -------------------------------------------------------------------------------------------------

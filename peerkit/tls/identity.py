@@ -26,6 +26,7 @@ _ROLES: Final = (NODE, CLIENT, OPERATOR)
 RoleMap = tuple[tuple[str, str, str], ...]
 
 _NATIVE_URI_PATTERN: Final = re.compile(rf"spiffe://([^/]+)/({'|'.join(_ROLES)})/([^/]+)")
+_SUBJECT_PATTERN: Final = re.compile(r"sha256:[0-9a-f]{64}|spiffe://[!-~]{1,2039}")
 _ROLE_ENTRY_PATTERN: Final = re.compile(rf"(spiffe://[^/\s*=]+(?:/[^/\s*=]+)+)\s*=\s*([^=]+)/({'|'.join(_ROLES)})")
 
 #: The number of hexadecimal digits at the end of a host id that bind it to a URI. They follow the UUID's variant.
@@ -149,6 +150,11 @@ def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
     hosts = (*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names)
     key_id = f"sha256:{hashlib.sha256(key).hexdigest()}"
     return Identity(*holder, tuple(host.lower() for host in hosts), canonicalize_uri(uri, roles), key_id)
+
+
+def is_subject(text: str) -> bool:
+    """Return True if ``text`` has the syntax of a key id or of a SPIFFE URI, so that it can be revoked."""
+    return _SUBJECT_PATTERN.fullmatch(text) is not None
 
 
 def canonicalize_uri(uri: str, roles: RoleMap) -> str:

@@ -7,13 +7,12 @@ that URI. A signed list is one line of JSON.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import OPERATOR
+from peerkit.tls.identity import OPERATOR, is_subject
 from peerkit.tls.signatures import SignatureError, sign, verify_signature
 
 #: The maximum size of a signed list, which is enough for 6,000 key ids. All lists of a node must fit in one message.
@@ -21,7 +20,6 @@ LIST_BYTES_MAX: Final = 480 * 1024
 
 _PURPOSE: Final = "revocation"
 #: A SPIFFE ID has at most 2,048 bytes.
-_SUBJECT_PATTERN: Final = re.compile(r"sha256:[0-9a-f]{64}|spiffe://[!-~]{1,2039}")
 #: The year 10000, which the tools cannot display.
 _SIGNED_AT_MAX: Final = 253_402_300_800
 
@@ -37,11 +35,6 @@ class RevocationList:
     """The URI and the key id of the operator who signed the list."""
     text: str
     """The form in which the list is sent and stored."""
-
-
-def is_subject(text: str) -> bool:
-    """Return True if ``text`` has the syntax of a key id or of a SPIFFE URI."""
-    return _SUBJECT_PATTERN.fullmatch(text) is not None
 
 
 def sign_list(tls: Tls, subjects: Iterable[str], signed_at: int) -> RevocationList:

@@ -16,7 +16,7 @@ import pytest
 from certificates import Authority
 from commands import CommandResult, run_nodetool
 
-from antientropy import MemoryRowStore, SchedulerSettings, ShardedNode
+from antientropy import MemoryRowStore, RepairConfig, SchedulerSettings, ShardedNode
 from gossiper import AsyncGossiper, GossipConfig, JoinError, LocalStateError
 from gossiper.admin import GossipAdmin
 from gossiper.errors import TransportError
@@ -131,7 +131,7 @@ class Cluster:
 
     async def revoke(self, member: AsyncGossiper, *arguments: str, operator: str = "alice") -> None:
         result = await self.nodetool(member, "revoke", *arguments, operator=operator)
-        assert result.status == 0, result
+        assert result.status == (4 if "--force" in arguments else 0), result  # A revoked member cannot confirm.
 
     async def call(self, member: AsyncGossiper, certificate: str, method: str = "GossipService/Echo") -> str:
         """Send an empty request with a certificate, and return the details of the error or "answered"."""
@@ -224,6 +224,21 @@ async def test_newcomer_waits_for_slow_revocations_and_does_not_start_without_th
     needed_seconds = 1e6
     with pytest.raises(JoinError, match="cannot fetch"):
         await cluster.start("c", a)
+    needed_seconds = 0.0
+    monkeypatch.setattr(get_revocations(a), "lists", ())  # The seed announces a list, and then withholds it.
+    with pytest.raises(JoinError, match="cannot fetch"):
+        await cluster.start("d", a)
+
+
+def test_application_cannot_revoke_nothing_by_mistake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = Authority(tmp_path).issue("node")
+    monkeypatch.chdir(tmp_path)
+    tls, same_tls = (RepairConfig(tls=path).credentials() for path in (directory, Path("node")))
+    assert tls is not None
+    assert tls is same_tls
+    for subjects in WEB, [str(directory)]:
+        with pytest.raises(ValueError, match="key id"):
+            tls.revoke(subjects)
 
 
 async def test_revoked_uri_matches_however_it_is_escaped(cluster: Cluster) -> None:
@@ -314,12 +329,13 @@ async def test_revocations_of_a_deleted_authority_stay_in_force(cluster: Cluster
     cluster.authority.issue("alice", "operator")
     cluster.authority.issue("a")
     a = await cluster.start("a")
-    b = await cluster.start("b", a)
-    assert (get_revoked(a), get_revoked(b)) == ({WEB}, set())
-    await wait_until(lambda: count_alive(a) == 2)
+    assert get_revoked(a) == {WEB}
+    await wait_until(lambda: any(view.get("REVOCATIONS") for view in a.members()))
+    with pytest.raises(JoinError, match="revoke its subjects again"):
+        await cluster.start("b", a)
     (await cluster.nodetool(a, "revoke", APP, "--wait-seconds", "0.1")).assert_error(4, WEB, "unknown CA")
     await cluster.revoke(a, WEB)
-    assert get_revoked(b) == {WEB, APP}
+    assert get_revoked(await cluster.start("b", a)) == {WEB, APP}
 
 
 # -- hostile members and revoked operators -----------------------------------------------------------------------------
