@@ -120,10 +120,22 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
             for gossiper in gossipers:
                 view = gossiper.member(machine.endpoint)
                 host_id = (view and view.host_id) or ""
+                if not host_id:
+                    continue
                 with suppress(GossipError):
                     gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
                     break
+            for other in core:
+                await _remove_absent(other, machine.endpoint)
             await asyncio.sleep(1.0)
+
+
+async def _remove_absent(machine: Machine, endpoint: str) -> None:
+    """Remove the replicas at ``endpoint`` that the node on ``machine`` still lists although gossip forgot them."""
+    if isinstance(machine, StoreMachine) and (node := machine.running) and (process := machine.process):
+        for target in node.list_absent_members():
+            if target.endpoint == endpoint:
+                await process.run(node.remove_absent_member(target.host_id))
 
 
 async def _revive(world: World, machine: Machine) -> None:
