@@ -77,7 +77,8 @@ class RosterSignatures:
         if not self._tls.optional:
             for member in members.values():
                 self._verify_entry(member)
-        removed, proofs = {}, {}
+        removed: dict[str, int] = {}
+        proofs = {}
         for host_id, generation in other.removed.items():
             if generation <= local.removed.get(host_id, -1):
                 continue

@@ -160,7 +160,7 @@ def _backdate(anchor: x509.Certificate) -> x509.Certificate:
     builder = x509.CertificateBuilder(
         anchor.issuer,
         anchor.subject,
-        anchor.public_key(),  # type: ignore[arg-type]
+        anchor.public_key(),
         anchor.serial_number,
         dt.datetime(1970, 1, 1),  # noqa: DTZ001 - the constructor expects naive times in UTC
         anchor.not_valid_after_utc.replace(tzinfo=None),

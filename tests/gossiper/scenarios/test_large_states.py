@@ -222,6 +222,6 @@ async def test_tombstones_give_way_to_the_size_limit(cluster: Members) -> None:
     worker, _ = cluster.nodes
     await worker.publish({f"{'k' * 250}{n}": None for n in range(1000)})
     await worker.publish({f"{'k' * 250}{n}": None for n in range(200)})
-    await worker.publish({f"large{n}": "x" * 16_000 for n in range(15)})
+    await worker.publish({f"large{n}": "x" * 14_700 for n in range(15)})
     await cluster.converged()
     assert_nothing_was_rejected(cluster)

@@ -296,9 +296,9 @@ async def test_removal_survives_restart_of_all_other_members(
     *nodes, victim = cluster.nodes
     await cluster.crash(victim)
     nodes[0].remove(victim.host_id)
-    # The combined states of these 18 members exceed the message size limit.
-    for number in range(18 if others_leave else 0):
-        states = tuple((f"k{n}", "x" * 16_000) for n in range(15))
+    # The combined states of these 20 members exceed the message size limit.
+    for number in range(20 if others_leave else 0):
+        states = tuple((f"k{n}", "x" * 14_500) for n in range(15))
         leaving = await cluster.start_node(f"10.0.1.{number + 1}:7000", metadata=states)
         await cluster.wait_for_view(leaving, "alive", by=nodes[:1])
         await leaving.leave()

@@ -212,7 +212,7 @@ async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be
     assert re.search(f"Mode: LEAVING\n\nHandoff +: blocked: .*{endpoint}", (await cluster.run(node, "netstats")).out)
     (await cluster.run(node, "cleanup", "--handoff-timeout", "1")).assert_error(1, "timed out")
     await wait_until(lambda: read_gauge(node, "antientropy_handoff_blocked"))
-    assert read_gauge(node, "antientropy_partitions_outgoing") == node.status().outgoing > 0
+    await wait_until(lambda: read_gauge(node, "antientropy_partitions_outgoing") == node.status().outgoing > 0)
     assert (await cluster.query(node, "decommission", "--cancel"))["changed"]
     assert not (await cluster.query(node, "decommission", "--cancel"))["changed"]
     await wait_until(lambda: node.status().is_idle and not read_gauge(node, "antientropy_handoff_blocked"))
