@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.effects import (
@@ -35,6 +35,9 @@ from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Answers, Subscription, Watch
 
 T = TypeVar("T")
+
+#: A generous limit for a host id, which is normally a UUID.
+_HOST_ID_CHARS_MAX: Final = 255
 
 
 class GossiperBase:
@@ -465,6 +468,8 @@ class GossiperBase:
         if ":" in name:
             endpoint = arguments.check_endpoint("name", name)
             return self._read(lambda engine: find_target_by_endpoint(engine.state, endpoint))
+        if len(name) > _HOST_ID_CHARS_MAX:
+            raise ValueError(f"name must be a host id or host:port, got {len(name)} characters")
         return self._read(lambda engine: find_target_by_host_id(engine.state, engine.state.expand_host_id(name)))
 
     def get_removal_order(self, endpoint: str) -> str:
