@@ -567,7 +567,10 @@ class ShardedNode(ReplicaNode):
             return
         if not order:
             raise ClusterError(f"cannot remove {member.host_id}: with TLS, an operator must sign; use nodetool --tls")
-        if error := signatures.find_proof_error(order, member.host_id, member.last_generation, member, is_in_use=True):
+        # The member counts as alive, so that an expired order is rejected.
+        if error := signatures.find_proof_error(
+            order, member.host_id, member.last_generation, member, is_alive=True, is_confirmed=False
+        ):
             raise ClusterError(f"cannot remove {member.host_id}: {error}")
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:

@@ -3,8 +3,9 @@
 Each member signs its own entry. A removal needs a proof, which is either an operator's order, or the *consent* of a
 certificate that may use the host ID. A member consents when it leaves, and a replacement consents for its predecessor.
 
-Entries and consents stay valid after their certificates have expired or been revoked, because a member that is down
-keeps its partitions indefinitely, and every newcomer must learn of it.
+Entries stay valid after their certificates have expired or been revoked, because a member that is down keeps its
+partitions indefinitely, and every newcomer must learn of it. A removal is permanent, so an outdated proof counts only
+once a majority of the members has carried it out.
 """
 
 from __future__ import annotations
@@ -83,10 +84,13 @@ class RosterSignatures:
             if generation <= local.removed.get(host_id, -1):
                 continue
             target = local.members.get(host_id) or members.get(host_id)
-            voters = [voter for voter in local.members if liveness.get(voter) and voter != host_id]
-            is_confirmed = not voters or 2 * sum(host_id in reports.get(voter, ()) for voter in voters) > len(voters)
-            proof, is_in_use = other.proofs.get(host_id, ""), liveness.get(host_id, False) and not is_confirmed
-            error = self.find_proof_error(proof, host_id, generation, target, is_in_use=is_in_use)
+            # Members that are down are counted too, because a conviction can be forged.
+            voters = local.members.keys() - {host_id}
+            is_confirmed = 2 * sum(host_id in reports.get(voter, ()) for voter in voters) > len(voters)
+            proof, is_alive = other.proofs.get(host_id, ""), liveness.get(host_id, False)
+            error = self.find_proof_error(
+                proof, host_id, generation, target, is_alive=is_alive, is_confirmed=is_confirmed
+            )
             # Old removals have no proof. They are history that a newcomer needs, and harm nobody that it knows.
             has_effect = host_id in liveness if target is None else target.joined <= generation
             if error and has_effect and not self._tls.optional:
@@ -116,7 +120,7 @@ class RosterSignatures:
         raise PeerMessageError(f"rejected the roster entry of {member.host_id} at {member.endpoint}: {error}")
 
     def find_proof_error(
-        self, proof: str, host_id: str, generation: int, member: Member | None, *, is_in_use: bool
+        self, proof: str, host_id: str, generation: int, member: Member | None, *, is_alive: bool, is_confirmed: bool
     ) -> str:
         """Return the reason why ``proof`` does not justify a removal, or an empty string if it does.
 
@@ -125,29 +129,29 @@ class RosterSignatures:
             host_id: The host ID to remove.
             generation: The highest generation to remove.
             member: The entry of the member to remove, if it is known.
-            is_in_use: Whether the member is alive, and no majority has removed it yet. An order that was never carried
-                out must not be kept and used later, but one that was must still reach the members that missed it.
+            is_alive: Whether the member is alive. An expired order still applies to a generation that is down.
+            is_confirmed: Whether a majority has already removed the member. The proof may then be outdated, because it
+                must still reach the members that missed it.
         """
         try:
             if proof.startswith(_CONSENT_PREFIX):
-                return self._find_consent_error(proof.removeprefix(_CONSENT_PREFIX), host_id, generation)
-            order, signer = verify_order(self._tls, proof, historical=not is_in_use)
-        except (SignatureError, ValueError) as error:
+                certificate, signature, text = proof.removeprefix(_CONSENT_PREFIX).split(" ", 2)
+                signer = verify_signature(
+                    self._tls, _CONSENT_PURPOSE, certificate, signature, text.encode(), historical=is_confirmed
+                )
+                removals = json.loads(text) if signer.can_use_host_id(host_id) else None
+                is_covered = isinstance(removals, dict) and removals.get(host_id) == generation
+                return "" if is_covered else f"{signer} cannot consent to it"
+            order, _ = verify_order(self._tls, proof, historical=is_confirmed)
+        except (SignatureError, ValueError, RecursionError) as error:
             return str(error) if proof else "neither an operator nor the member has signed it"
-        if self._tls.is_revoked(signer):
-            return f"the certificate of {signer}, who ordered it, has been revoked"
         if order.action not in {"remove", "assassinate"} or order.target != host_id or generation > order.generation:
             return f"the operator's order is to {order.action} {order.target} in generation {order.generation}"
-        if is_in_use and member and (self._clock() > order.expires_at or member.generation > order.generation):
+        has_expired = is_alive and self._clock() > order.expires_at
+        has_restarted = member is not None and member.generation > order.generation
+        if (has_expired or has_restarted) and not is_confirmed:
             return "the operator's order has expired, or the member has restarted since it was signed"
         return ""
-
-    def _find_consent_error(self, consent: str, host_id: str, generation: int) -> str:
-        certificate, signature, text = consent.split(" ", 2)
-        signer = verify_signature(self._tls, _CONSENT_PURPOSE, certificate, signature, text.encode(), historical=True)
-        removals = json.loads(text) if signer.can_use_host_id(host_id) else None
-        is_covered = isinstance(removals, dict) and removals.get(host_id) == generation
-        return "" if is_covered else f"{signer} cannot consent to it"
 
 
 def _is_new(local: Roster, member: Member) -> bool:

@@ -200,6 +200,23 @@ async def test_unused_order_cannot_remove_a_live_member_from_the_roster_later(se
     await secure.cluster.settle()
     await asyncio.sleep(5)
     await secure.assert_rejected(secure.with_removal(order, generation), "restarted")
+    await secure.cluster.kill(2)
+    await asyncio.sleep(10)
+    with pytest.raises(PeerMessageError, match="restarted"):
+        await secure.send(1, secure.with_removal(order, generation))
+
+
+@in_secure_cluster
+async def test_revoked_key_of_a_member_cannot_consent_to_its_removal(secure: SecureCluster) -> None:
+    leaked = Tls(secure.ca.issue("leaked", host="127.0.0.2", host_id=VICTIM))
+    for node in secure.cluster.nodes.values():
+        node.gossiper.config.credentials().revoke([leaked.identity.key_id])  # type: ignore[union-attr]
+    consent = RosterSignatures(leaked, secure.cluster.now).sign_consent([(VICTIM, secure.victim.generation)])
+    await secure.assert_rejected(secure.with_removal(consent), "revoked")
+    await secure.cluster.kill(2)
+    await asyncio.sleep(10)
+    with pytest.raises(PeerMessageError, match="revoked"):
+        await secure.send(1, secure.with_removal(consent))
 
 
 @in_secure_cluster
@@ -244,18 +261,16 @@ async def test_removal_through_gossip_alone_reaches_the_roster(secure: SecureClu
 @in_secure_cluster
 async def test_removal_can_be_repeated_on_a_member_that_rejects_its_proof(secure: SecureCluster) -> None:
     cluster = secure.cluster
-    await secure.start(4, 5, forget_seconds=30)
-    await cluster.settle()
     await cluster.kill(2)
     await asyncio.sleep(120)
-    tls, order = cluster[5].gossiper.config.credentials(), secure.order()
+    tls, order = cluster[3].gossiper.config.credentials(), secure.order()
     assert tls is not None
     tls.revoke([secure.operator.identity.key_id])
     repeated_order = secure.order(signer=Tls(secure.ca.issue("bob", "operator")))
     await cluster[1].remove(VICTIM, order=order)
     await asyncio.sleep(10)
-    assert VICTIM in cluster[5].roster.members
-    await cluster[5].remove(VICTIM, order=repeated_order)
+    assert VICTIM in cluster[3].roster.members
+    await cluster[3].remove(VICTIM, order=repeated_order)
     await cluster.settle()
 
 
