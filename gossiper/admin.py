@@ -15,6 +15,7 @@ import dataclasses
 import functools
 import resource
 import sys
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, Protocol, runtime_checkable
@@ -338,11 +339,32 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
         if isinstance(self._application, MemberRegistry) and (target := self._find_absent_member(request.host_id)):
+            self._check_removal_order(target, request.order)
             await self._application.remove_absent_member(target.host_id)
             return admin_pb2.RemoveResponse(endpoint=target.endpoint, host_id=target.host_id)
         endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
         host_id = self._node.remove(request.host_id, order=request.order)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
+
+    def _check_removal_order(self, target: RemovalTarget, signed_order: str) -> None:
+        """With TLS, require a current order for exactly ``target``. Gossip does this for the members that it knows."""
+        if (tls := self._node.config.credentials()) is None:
+            return
+        from peerkit.tls.orders import Order, verify_order  # noqa: PLC0415 - requires an optional dependency
+        from peerkit.tls.signatures import SignatureError  # noqa: PLC0415 - as above
+
+        try:
+            order, _ = verify_order(tls, signed_order)
+        except SignatureError as error:
+            raise LifecycleError(str(error)) from None
+        if (late_seconds := time.time() - order.expires_at) > 0:
+            raise LifecycleError(
+                f"the operator's order expired {late_seconds:.0f} s ago; compare the clocks, and try again"
+            )
+        if order != Order(
+            "remove", target.host_id, target.generation, order.expires_at, target.endpoint, target.replaces
+        ):
+            raise LifecycleError(f"the operator's order to {order} does not cover this removal")
 
     @_operation
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802

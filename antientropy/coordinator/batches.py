@@ -48,6 +48,8 @@ class ValidatedRange:
     is_equal: bool = True
     peers: list[str] = field(default_factory=list)
     """The peers that participate."""
+    unrepaired_peers: set[str] = field(default_factory=set)
+    """The participating peers that have never been repaired in some part of the range."""
     objections: dict[str, str] = field(default_factory=dict)
     """The reason of each peer that does not participate in this range."""
 
@@ -221,6 +223,8 @@ def _record_response(
             continue
         result.peers.append(endpoint)
         result.repaired_versions.append(repaired_version)
+        if not repaired_version:
+            result.unrepaired_peers.add(endpoint)
         # A purge that this node has not been repaired for means that one side is stale or faulty. A session decides.
         if outcome == pb.ValidateResponse.OUTCOME_EQUAL and bool((purge_watermarks <= repaired).all()):
             result.purge_watermarks = tombstones.merge_versions(result.purge_watermarks, purge_watermarks)

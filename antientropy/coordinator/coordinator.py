@@ -246,6 +246,7 @@ class RepairCoordinator:
             peers,
             fraction_span=fraction_span,
             majority_version=result.majority_version,
+            unrepaired_peers=frozenset(result.unrepaired_peers) if result.includes_all_replicas else None,
         )
         try:
             outcome = await session.run()

@@ -48,7 +48,7 @@ from antientropy.models import RepairState
 from antientropy.participant.sessions import new_session_id
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
-from antientropy.replica.watermarks import check_not_stale
+from antientropy.replica.watermarks import check_not_stale, compute_repair_version
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
 
@@ -98,6 +98,7 @@ class RepairSession:
         peers: The endpoints of the participating peers.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
         majority_version: The repaired watermark that a majority of the replicas has reported.
+        unrepaired_peers: The peers that have never been repaired in some part of the range, or None if unknown.
     """
 
     def __init__(
@@ -109,6 +110,7 @@ class RepairSession:
         *,
         fraction_span: tuple[float, float],
         majority_version: int = 0,
+        unrepaired_peers: frozenset[str] | None = None,
     ) -> None:
         config = context.config
         self._context = context
@@ -116,6 +118,7 @@ class RepairSession:
         self._range = token_range
         self._fraction_span = fraction_span
         self._majority_version = majority_version
+        self._unrepaired_peers = unrepaired_peers
         self._session_id = new_session_id(context.clock(), context.random)
         self._clients = {
             endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
@@ -312,7 +315,8 @@ class RepairSession:
 
         Tombstones are purged only after all replicas have been repaired. If a minority of peers reports a watermark
         above the local repaired watermark, those peers are marked as failed. Adopting their watermarks would cause the
-        majority to be rejected as stale.
+        majority to be rejected as stale. A peer that has never been repaired is no evidence against a purge, so it does
+        not count. Neither does this node, if it has never been repaired and has no rows at stake.
 
         Returns:
             True if any watermark rose, in which case the range must be validated again.
@@ -335,7 +339,21 @@ class RepairSession:
             for endpoint, purge_watermarks in higher_watermarks.items()
             if bool((purge_watermarks > repaired_watermarks).any())
         ]
-        if 2 * len(suspect_peers) <= len(self._state_machine.active_peers):
+        other_peers = set(self._state_machine.active_peers).difference(suspect_peers)
+        claimed = tombstones.merge_versions(*(higher_watermarks[endpoint] for endpoint in suspect_peers))
+        # No repair can have permitted a purge in the future, and adopting one would block current writes.
+        is_plausible = int(claimed.max()) <= compute_repair_version(self._context.config, self._progress.started_at)
+        if is_plausible:
+            other_peers -= self._unrepaired_peers or frozenset()
+        is_outvoted = 0 < len(suspect_peers) <= len(other_peers)
+        if (
+            is_outvoted
+            and is_plausible
+            and self._unrepaired_peers is not None
+            and len(suspect_peers) == len(other_peers)
+        ):
+            is_outvoted = not await self._context.run_in_thread(self._can_abstain, local_repaired, claimed)
+        if is_outvoted:
             for endpoint in suspect_peers:
                 del higher_watermarks[endpoint]
                 self._state_machine.mark_failed(
@@ -345,6 +363,12 @@ class RepairSession:
             self._state_machine.retry_peer(endpoint, "keeps raising its purge watermark")
         self._purge_watermarks = tombstones.merge_versions(local_watermarks, *higher_watermarks.values())
         return bool(higher_watermarks)
+
+    def _can_abstain(self, repaired: tombstones.Versions, claimed: tombstones.Versions) -> bool:
+        """Return True if this replica has no history and would not become stale through the ``claimed`` purge."""
+        if repaired[tombstones.overlapping_buckets(self._range)].all():
+            return False
+        return not self._context.watermarks.find_stale_buckets(self._range, claimed, is_trial=True).any()
 
     # --- finding differences ---
 

@@ -103,6 +103,8 @@ Limitations
 The protocol does not protect against:
 
 * a store that loses acknowledged writes;
+* a stale replica that fills a new one after that one has passed the check of step 2 and before its first complete
+  session, in a repair without any replica that remembers the purge;
 * all replicas of a range losing their watermarks at the same time;
 * the loss of a row or tombstone below the purge watermark that only one replica has, because it was away or was
   restored with an old write fence. Such a tombstone is expired like any other;

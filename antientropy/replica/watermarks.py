@@ -159,10 +159,13 @@ class WatermarkStore:
             before = self.read()
             self._write_all(before, before.with_inherited(sponsors, buckets))
 
-    def find_stale_buckets(self, token_range: TokenRange, purge_watermarks: tombstones.Versions) -> tombstones.Buckets:
+    def find_stale_buckets(
+        self, token_range: TokenRange, purge_watermarks: tombstones.Versions, *, is_trial: bool = False
+    ) -> tombstones.Buckets:
         """Return a mask of the buckets in which rows of ``token_range`` may have been deleted and purged elsewhere.
 
-        Rows are read only where the repaired watermark is below ``purge_watermarks``. Shape (256,).
+        Rows are read only where the repaired watermark is below ``purge_watermarks``. Shape (256,). With ``is_trial``,
+        the purge is only a peer's claim so far, and the result is not passed on to :meth:`take_stale_buckets`.
         """
         with self._lock:
             before = self.read()
@@ -187,7 +190,8 @@ class WatermarkStore:
                     is_stale |= tombstones.find_stale_buckets(rows, before.repaired, purge_watermarks)
                     if is_stale.any():
                         # The scan stops here, but the other suspect buckets have missed the same purge.
-                        self._stale_buckets.update(np.flatnonzero(is_suspect).tolist())
+                        if not is_trial:
+                            self._stale_buckets.update(np.flatnonzero(is_suspect).tolist())
                         return is_stale
             finally:
                 reader.close()

@@ -59,6 +59,8 @@ class StartupResult:
     """The highest generation of the node's earlier runs, or 0 for a new node."""
     previous_values: Mapping[str, str]
     """The values that the node published during its previous run, as remembered by its peers."""
+    has_run_before: bool
+    """Whether the data directory or a peer remembers an earlier run of this host id."""
 
 
 class Startup:
@@ -150,7 +152,8 @@ class Startup:
         )
         restore_departed_members(engine, saved_states)
         previous_generation = _find_previous_generation(identity, verdict, generation)
-        return StartupResult(engine, identity.host_id, previous_generation, verdict.previous_values)
+        has_run_before = identity.generation is not None or bool(verdict.host_id_generation)
+        return StartupResult(engine, identity.host_id, previous_generation, verdict.previous_values, has_run_before)
 
     def handle_request(self, request: Request) -> Reply:
         """Return the reply to a request that arrives during startup.

@@ -23,6 +23,8 @@ Two events leave complete replicas with writes that are not on a majority: the r
 clusters that were founded separately. The checkpoint therefore also holds the *peak total*, which is the highest number
 of replicas so far, and the *origin*, which identifies the founding. Both are published. While they show such an event,
 coordinators read from more replicas (see ``Placement.overlap``), and each node runs a repair and then resets its own.
+The total never drops below the replication factor, so the checkpoint also holds a digest of the retired nodes, and any
+change of that digest causes such a repair too.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ from gossiper_tools.kvstore.limits import (
     ORIGIN_LENGTH_MAX,
     REASON_LENGTH_MAX,
 )
-from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY, ORIGIN_KEY, PEAK_TOTAL_KEY
+from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY, COPIED_RETIREMENTS_KEY, ORIGIN_KEY, PEAK_TOTAL_KEY
 from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList, Seat
 from peerkit.logs import LogLimiter, get_logger
 
@@ -71,6 +73,7 @@ _INITIAL_BACKOFF_SECONDS: Final = 0.1
 #: The interval at which a complete replica checks the placement for removals and merges.
 _POLL_SECONDS: Final = 1.0
 _MISSING_ROWS_REASON: Final = "this node is missing rows and is fetching them from its peers"
+_STALE_REPLICA: Final = re.compile(r"(\S+) is stale and may resurrect")
 #: The longest absence after which a node may rejoin with its rows. Repair never purges a tombstone younger than this.
 _OFFLINE_SECONDS_MAX: Final = 3_600.0
 
@@ -142,7 +145,8 @@ class Bootstrap:
         self._local_run = Seat()
         """The host ID, first generation and endpoint of this run, once they are known."""
         self._save_lock = asyncio.Lock()
-        self._owner, complete_until, peak_total, self._origin = [*checkpoint.split(" "), "", "", ""][:4]
+        fields = [*checkpoint.split(" "), "", "", "", ""][:5]
+        self._owner, complete_until, peak_total, self._origin, self._copied_retirements = fields
         self._peak_total = int(peak_total or 0)
         self.reason = _MISSING_ROWS_REASON if self._owner in {"", NO_OWNER} else ""
         """The reason why this replica rejects reads, or an empty string if it serves them."""
@@ -167,6 +171,7 @@ class Bootstrap:
         return {
             AWAITING_ROWS_KEY: "true" if self.reason else None,
             PEAK_TOTAL_KEY: str(self._peak_total),
+            COPIED_RETIREMENTS_KEY: self._copied_retirements or None,
             ORIGIN_KEY: None if self.reason else self._origin or None,
         }
 
@@ -191,7 +196,7 @@ class Bootstrap:
                 # This precedes the assignment below, so that no checkpoint has the new list and an owner.
                 self.reason = self.reason or _MISSING_ROWS_REASON
                 self._seat = self._local_run
-            self.replicas = replicas.retire_predecessors(self._seat)
+            self.replicas = replicas.take_endpoint(self._seat, self._local_run)
             self.changed.set()
         return self.replicas
 
@@ -214,6 +219,7 @@ class Bootstrap:
         is_outdated: bool = False,
         is_sole_replica: bool = False,
         endpoint: str = "",
+        has_run_before: bool = False,
         replaces: Iterable[tuple[str, int]] = (),
     ) -> None:
         """Determine whether rows are missing, and write the first checkpoint.
@@ -225,6 +231,7 @@ class Bootstrap:
             is_outdated: Whether this node is replacing another one, or is rejoining the cluster.
             is_sole_replica: Whether the cluster consists of this node, so that there is nothing to fetch.
             endpoint: The endpoint of this node.
+            has_run_before: Whether the host ID is not new. Such a node does not replace the last one at its endpoint.
             replaces: The host ID and generation of each node that this one has displaced in gossip. They are retired
                 only if this node is not a replica yet. A replica that moves to their address does not replace them.
 
@@ -238,11 +245,11 @@ class Bootstrap:
         self._local_run = Seat(host_id, generation, endpoint)
         updates = [ReplicaEntry(*self._local_run)]
         if self._seat.host_id != host_id or not self.replicas.get(host_id).is_active:
-            self._seat = self._local_run
+            self._seat = Seat(host_id, generation, "" if has_run_before else endpoint)
             # The earlier runs of this host ID are retired too, in case their directory is used again.
             retired = {**dict(replaces), host_id: generation - 1}
             updates += [ReplicaEntry(name, retired_generation=last) for name, last in retired.items()]
-        self.replicas = self.replicas.merge(updates).retire_predecessors(self._seat)
+        self.replicas = self.replicas.merge(updates).take_endpoint(self._seat, self._local_run)
         self._origin = self._origin or f"{generation}-{host_id}"
         self.complete_until = max(self.complete_until, last_known)
         await self.write_checkpoint(generation)
@@ -316,7 +323,7 @@ class Bootstrap:
 
     def _store_checkpoint(self, owner: str, complete_until: int, replicas: ReplicaList) -> None:
         entries = json.dumps([self._seat, *replicas.entries.values()], separators=(",", ":"))
-        checkpoint = f"{owner} {complete_until} {self._peak_total} {self._origin}\n{entries}"
+        checkpoint = f"{owner} {complete_until} {self._peak_total} {self._origin} {self._copied_retirements}\n{entries}"
         self._store.write_metadata(CHECKPOINT_KEY, checkpoint.encode())
 
     async def wait_initialized(self) -> None:
@@ -372,9 +379,10 @@ class Bootstrap:
             if placement != last_placement:
                 last_placement, retry_at, backoff_seconds = placement, 0.0, _INITIAL_BACKOFF_SECONDS
                 self.reason = self.reason and _MISSING_ROWS_REASON  # The reported blocker may be gone.
+            has_lost_replicas = total < self._peak_total or self._copied_retirements != self.replicas.retirement_digest
             if not self.replicas.get(self._local_run.host_id).is_active:
                 self._report_blocker("it was removed or replaced; stop it, or restart it to add it again")
-            elif (self.reason or total < self._peak_total or placement.is_split) and now() >= retry_at:
+            elif (self.reason or has_lost_replicas or placement.is_split) and now() >= retry_at:
                 placement = replace(placement, peak_total=max(placement.peak_total, self._peak_total))
                 statuses = await self._sync(repair_service, placement, local_endpoint, describe_peer)
                 if get_placement().list_digest != placement.list_digest:
@@ -422,6 +430,7 @@ class Bootstrap:
             _log.info("startup repair finished; the store has %d rows", self._store.row_count)
         sources = [status for status in statuses if status.is_complete] or statuses
         self.reason, self._peak_total, self._origin = "", total, min(status.origin for status in sources)
+        self._copied_retirements = self.replicas.retirement_digest
         self._completed.set()
         await self._save_change()
 
@@ -452,8 +461,13 @@ class Bootstrap:
     def _report_blocker(self, reason: str) -> None:
         """Log why the bootstrap is blocked, and include ``reason`` in the node's health status for operators."""
         if self.reason:
+            self._log_limiter.log(_log, logging.WARNING, reason, "this node is missing rows: %s", reason)
+            if match := _STALE_REPLICA.search(reason):  # The advice of the repair is too long for a health status.
+                reason = (
+                    f"{match[1]} is stale and may resurrect deleted rows; if another node is complete, stop the stale "
+                    "one, move its rows/ away and start it again"
+                )
             self.reason = f"this node is missing rows: {reason}"[:REASON_LENGTH_MAX]
-            self._log_limiter.log(_log, logging.WARNING, reason, "%s", self.reason)
 
 
 async def _describe_peers(

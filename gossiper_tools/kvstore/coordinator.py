@@ -126,6 +126,8 @@ class Placement:
     """The digest of the list of replicas from which this placement was derived."""
     retired_count: int = 0
     """The number of former replicas that have left, were removed or were replaced."""
+    is_copying: bool = False
+    """Whether a live replica has yet to copy the rows after the latest retirement."""
 
     @property
     def members(self) -> frozenset[str]:

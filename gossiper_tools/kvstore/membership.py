@@ -28,6 +28,8 @@ AWAITING_ROWS_KEY: Final = "kvstore.awaiting-rows"
 """The gossip key that a node publishes while it is missing rows (see :mod:`gossiper_tools.kvstore.bootstrap`)."""
 PEAK_TOTAL_KEY: Final = "kvstore.peak-total"
 """The gossip key for the highest number of replicas that a node has seen since it last copied the rows."""
+COPIED_RETIREMENTS_KEY: Final = "kvstore.copied-retirements"
+"""The gossip key for the digest of the retired nodes that a node knew when it last copied the rows."""
 ORIGIN_KEY: Final = "kvstore.origin"
 """The gossip key that identifies the founding of the cluster from which a node's rows descend."""
 LIST_DIGEST_KEY: Final = "kvstore.replica-list"
@@ -100,8 +102,8 @@ def _name_missing_members(members: Sequence[EndpointView], replica_list: Replica
     ]
     taken = {member.endpoint for member in counted if member.host_id}
     for entry in _find_absent_replicas(counted, replica_list):
-        names.add(entry.host_id if entry.endpoint in taken else entry.endpoint)
-        taken.add(entry.endpoint)
+        names.add(entry.host_id if entry.last_endpoint in taken else entry.last_endpoint)
+        taken.add(entry.last_endpoint)
     return frozenset(names)
 
 
@@ -253,4 +255,9 @@ class ClusterMembership:
             is_split=len(origins) > 1,
             list_digest=replica_list.digest,
             retired_count=len(replica_list.entries) - len(replica_list.active),
+            is_copying=any(
+                (view.get(COPIED_RETIREMENTS_KEY) or "") != replica_list.retirement_digest
+                for view in views
+                if view.endpoint in alive
+            ),
         )

@@ -286,6 +286,7 @@ class KvStoreNode:
             is_outdated=self.config.rejoin or gossiper.previous_generation == gossiper.generation,
             is_sole_replica=self.config.replication_factor == len(gossiper.members()) == len(known_host_ids) == 1,
             endpoint=gossiper.endpoint,
+            has_run_before=gossiper.has_run_before,
             replaces=() if local_view is None else local_view.replaces,
         )
 
@@ -409,6 +410,7 @@ class KvStoreNode:
             placement.awaiting_rows & other_replicas
             or placement.peak_total > placement.majority[1]
             or placement.is_split
+            or placement.is_copying
         ):
             raise LifecycleError(
                 "cannot leave: the other nodes are still copying rows after a change of membership, and this node may "
@@ -438,7 +440,7 @@ class KvStoreNode:
             The host ID, and the last known endpoint and generation, of each.
         """
         entries = self.membership.list_absent_replicas()
-        return [RemovalTarget(entry.host_id, entry.endpoint, entry.generation, "") for entry in entries]
+        return [RemovalTarget(entry.host_id, entry.last_endpoint, entry.generation, "") for entry in entries]
 
     async def remove_absent_member(self, host_id: str) -> None:
         """Retire a replica that gossip does not know. The other nodes learn of it when they merge their lists.

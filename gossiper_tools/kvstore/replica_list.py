@@ -25,7 +25,10 @@ from typing import Final, NamedTuple
 from gossiper_tools.kvstore.limits import RETIRED_REPLICAS_MAX
 
 _HOST_ID: Final = re.compile(r"[!-~]{1,64}")
-_ENDPOINT: Final = re.compile(r"[!-~]{0,261}")
+_ENDPOINT_LENGTH_MAX: Final = 261
+_ENDPOINT: Final = re.compile(rf"[!-~]{{0,{_ENDPOINT_LENGTH_MAX}}}")
+#: The prefix of an endpoint that another node has taken. It is the highest character, so it prevails in a merge.
+_DISPLACED_PREFIX: Final = "~"
 
 
 class ReplicaEntry(NamedTuple):
@@ -35,7 +38,7 @@ class ReplicaEntry(NamedTuple):
     generation: int = 0
     """The generation of the node's latest known run."""
     endpoint: str = ""
-    """The endpoint of that run."""
+    """The endpoint of that run, with a prefix if another node has taken it without replacing this one."""
     retired_generation: int = 0
     """The generation up to which the runs of this host ID are retired, or 0."""
 
@@ -45,13 +48,18 @@ class ReplicaEntry(NamedTuple):
         return self.generation > self.retired_generation
 
     @property
+    def last_endpoint(self) -> str:
+        """The endpoint of the latest known run, even if another node has taken it."""
+        return self.endpoint.removeprefix(_DISPLACED_PREFIX)
+
+    @property
     def is_valid(self) -> bool:
         """Whether the host ID and the endpoint are short and printable."""
         return bool(_HOST_ID.fullmatch(self.host_id) and _ENDPOINT.fullmatch(self.endpoint))
 
 
 class Seat(NamedTuple):
-    """The place and time at which the local node became a replica. It replaces the earlier nodes at that endpoint."""
+    """The place and time at which the local node became a replica. The endpoint is empty if it replaces nobody."""
 
     host_id: str = ""
     generation: int = 0
@@ -71,9 +79,18 @@ class ReplicaList:
 
     @cached_property
     def digest(self) -> str:
-        """A hash of the replicas and the retirements. A restart or a change of address does not alter it."""
-        facts = sorted((entry.host_id, entry.is_active, entry.retired_generation) for entry in self.entries.values())
-        return hashlib.sha256(repr(facts).encode()).hexdigest()[:24] if facts else ""
+        """A hash of the replicas, retirements and displacements. A restart or an unused address does not alter it."""
+        return _hash_facts(
+            (entry.host_id, entry.is_active, entry.retired_generation, entry.endpoint != entry.last_endpoint)
+            for entry in self.entries.values()
+        )
+
+    @cached_property
+    def retirement_digest(self) -> str:
+        """A hash of the retired nodes, or an empty string if there are none."""
+        return _hash_facts(
+            (entry.host_id, entry.retired_generation) for entry in self.entries.values() if not entry.is_active
+        )
 
     def get(self, host_id: str) -> ReplicaEntry:
         """Return the entry of ``host_id``, which is blank if the host ID is unknown."""
@@ -94,11 +111,32 @@ class ReplicaList:
                 del entries[host_id]
         return self if entries == self.entries else ReplicaList(entries)
 
-    def retire_predecessors(self, seat: Seat) -> ReplicaList:
-        """Return the list in which the nodes that last ran at the endpoint of ``seat``, and before it, are retired."""
-        predecessors = [
-            entry._replace(retired_generation=entry.generation)
-            for entry in self.active
+    def take_endpoint(self, seat: Seat, run: Seat) -> ReplicaList:
+        """Return the list with the effects of the local node on the earlier holders of its endpoints.
+
+        The last node before ``seat`` at that endpoint is retired. The other nodes that last ran at the endpoint of
+        ``run`` stay listed, but are marked as displaced, so that no later node at that endpoint replaces them.
+        """
+        updates = [
+            entry._replace(endpoint=f"{_DISPLACED_PREFIX}{entry.endpoint}"[:_ENDPOINT_LENGTH_MAX])
+            for entry in self._list_earlier_holders(run)
+            if entry.is_active
+        ]
+        last = max(self._list_earlier_holders(seat), key=lambda entry: entry.generation, default=None)
+        if last is not None and last.is_active:
+            updates = [entry for entry in updates if entry.host_id != last.host_id]
+            updates.append(last._replace(retired_generation=last.generation))
+        return self.merge(updates) if updates else self
+
+    def _list_earlier_holders(self, seat: Seat) -> list[ReplicaEntry]:
+        return [
+            entry
+            for entry in self.entries.values()
             if entry.endpoint == seat.endpoint and entry.generation < seat.generation and entry.host_id != seat.host_id
         ]
-        return self.merge(predecessors) if predecessors else self
+
+
+def _hash_facts(facts: Iterable[tuple[str | int, ...]]) -> str:
+    """Return a hash that does not depend on the order of ``facts``, or an empty string if there are none."""
+    ordered = sorted(facts)
+    return hashlib.sha256(repr(ordered).encode()).hexdigest()[:24] if ordered else ""

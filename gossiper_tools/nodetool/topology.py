@@ -248,8 +248,9 @@ def removenode(options: Options, host_id: str, *, force: bool, keep_certificate:
     In a sharded cluster, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
     store is never accepted again.
 
-    In other clusters, no data is streamed. The node can be restarted with --rejoin or with an empty data directory. If
-    it was merely partitioned and is still running, it rejoins automatically.
+    In other clusters, no data is streamed, but the remaining key-value nodes repair among themselves. The node can be
+    restarted with --rejoin or with an empty data directory. If it was merely partitioned and is still running, it
+    rejoins automatically.
 
     With TLS, a certificate that only this node used is revoked, so the node needs a new one to return.
     """

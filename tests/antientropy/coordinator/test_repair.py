@@ -864,6 +864,22 @@ async def test_misbehaving_replica_is_skipped_and_reported(
         assert cluster[0].rows() == cluster[1].rows() != cluster[2].rows()
 
 
+@pytest.mark.parametrize(("row_count", "claimed_version"), [(10, 2**20), (0, 2**62)], ids=["old rows", "future purge"])
+async def test_replica_without_a_history_rejects_a_harmful_purge_claim(row_count: int, claimed_version: int) -> None:
+    stores = make_stores(3, rows=0)
+    stores[0].apply(make_rows(row_count, version=2))
+    stores[1].apply(make_rows(5, version=3))
+    if row_count:
+        stores[1].write_metadata(
+            tombstones.REPAIRED_WATERMARK_KEY, tombstones.encode_versions(tombstones.uniform_versions(1))
+        )
+    stores[2].purge(tombstones.uniform_versions(claimed_version), 0)
+    async with memory_cluster(*stores, config=RepairConfig(version_at=version_at)) as cluster:
+        updates = await run_repair(cluster[0])
+        assert "n2:1 reports purging" in updates[-1].message
+        assert cluster[0].rows() == cluster[1].rows()
+
+
 async def test_heartbeats_keep_session_alive_during_slow_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     stores = make_stores(2)
     stores[1].apply(make_rows(10, version=2))

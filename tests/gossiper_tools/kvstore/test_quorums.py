@@ -420,3 +420,131 @@ def test_requests_succeed_while_nodes_join_restart_and_move() -> None:
         await changes
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("operation", ["decommission", "removenode"])
+def test_writes_of_a_retired_node_are_copied_although_the_replication_factor_still_counts_it(operation: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 1, 2)
+        if operation == "decommission":
+            await nodes.run(1, nodes[1].stop_serving("leaving"))
+            await nodes.run(1, nodes[1].gossiper.leave())
+        await nodes.stop(1)
+        await asyncio.sleep(5)
+        if operation == "removenode":
+            await remove(nodes, 2, 1)
+        await asyncio.sleep(20)
+        await nodes.stop(2)
+        nodes.machines[2].lose_rows()
+        await nodes.start(2)
+        await assert_recovers(nodes, 2, 3)
+
+    run_scenario(scenario)
+
+
+def test_node_cannot_leave_until_the_writes_of_a_removed_one_are_copied() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3, 4, 5, replication_factor=5)
+        await put_on(nodes, 1, 2, 3)
+        await nodes.stop(1)
+        await asyncio.sleep(5)
+        await remove(nodes, 2, 1)
+        with pytest.raises(LifecycleError, match="still copying"):
+            nodes[2].check_leave()
+        await asyncio.sleep(40)
+        nodes[2].check_leave()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    "loss", ["rows", "rows, while moving", "directory", "directory, same host id", "directory, same host id, alone"]
+)
+def test_node_that_lost_its_address_is_not_replaced_when_the_new_holder_is_wiped(loss: str) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await put_on(nodes, 3, 1)
+        await nodes.stop(1, 3)
+        mover = nodes.machines[3]
+        mover.endpoint = nodes.machines[1].endpoint
+        nodes.machines[1].move()
+        if loss != "rows, while moving":
+            await nodes.start(3)
+            await asyncio.sleep(10)
+            await nodes.stop(3)
+        mover.lose_rows()
+        if loss == "directory":
+            mover.reset_as_new_node()
+        elif "same host id" in loss:
+            shutil.rmtree(mover.gossip_directory)
+        if "alone" in loss:
+            await nodes.stop(2)
+        await nodes.start(3)
+        await nodes.start(2)
+        await assert_never_missed(nodes, 2, 3)
+        await nodes.start(1)
+        await assert_recovers(nodes, 1, 2, 3)
+        assert nodes[2].membership.placement().majority == (2, 3)
+
+    run_scenario(scenario)
+
+
+async def purge_a_tombstone(nodes: SimulatedNodes) -> None:
+    async def repair() -> None:
+        async for _ in nodes[1].repair.repair(KEYSPACE):
+            pass
+
+    await nodes.run(1, nodes[1].coordinator.write([Mutation(b"lake", deleted=True)]))
+    for _ in range(4):
+        await asyncio.sleep(15)
+        await nodes.run(1, repair())
+    await asyncio.sleep(5)
+    assert not nodes[1].store.tombstone_count
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_wiped_nodes_recover_from_the_only_complete_one_after_a_purge(count: int) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        wiped = range(2, count + 1)
+        await nodes.start(1, *wiped, replication_factor=count)
+        await nodes.put(1, KEY, VALUE)
+        await purge_a_tombstone(nodes)
+        await nodes.stop(*wiped)
+        for number in wiped:
+            nodes.machines[number].lose_rows()
+        await nodes.start(*wiped)
+        await assert_recovers(nodes, 1, *wiped)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_peer_wiped", [False, True])
+def test_backup_from_before_a_purge_is_rejected_with_complete_advice(is_peer_wiped: bool) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await nodes.put(1, b"lake", b"Como")
+        await asyncio.sleep(1)
+        rows = nodes.machines[3].directory / "rows"
+        backup = shutil.copytree(rows, rows.with_name("backup"))
+        await nodes.put(1, KEY, VALUE)
+        await purge_a_tombstone(nodes)
+        await nodes.stop(2, 3)
+        if is_peer_wiped:
+            nodes.machines[2].lose_rows()
+        nodes.machines[3].lose_rows()
+        backup.rename(rows)
+        await nodes.start(2, 3)
+        await asyncio.sleep(30)
+        assert b"Como" not in [await nodes.get(number, b"lake", Consistency.LOCAL) for number in (1, 2)]
+        assert nodes.is_bootstrapping(3)
+        view = nodes[1].gossiper.member(nodes.machines[3].endpoint)
+        assert view is not None
+        assert f"{nodes.machines[3].endpoint} is stale" in view.health_reason
+        assert view.health_reason.endswith("start it again")
+        await nodes.stop(3)
+        nodes.machines[3].lose_rows()
+        await nodes.start(3)
+        await assert_recovers(nodes, 1, 2, 3)
+
+    run_scenario(scenario)

@@ -10,26 +10,32 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
 from commands import run_nodetool
-from kv_nodes import InProcessNodes
+from kv_nodes import InProcessNodes, wait_until
 
+from gossiper import LifecycleError
+from gossiper.admin import GossipAdmin
 from gossiper.cli.main import main as gossiper
 from gossiper.core.application_states import format_removed_status
 from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, GossipDigestAck2, Sender, VersionedValue
+from gossiper.v1 import admin_pb2
 from gossiper.wire.codec import encode
 from gossiper.wire.signatures import StateSignatures
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.kvstore.devcluster.processes import configure_tls, start_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.replica_list import ReplicaEntry
 from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
+from peerkit.tls.orders import Order, sign_order
 
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory, NodeProcess
@@ -64,6 +70,39 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
             result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
             assert result.status == status, result
             assert ("is for spiffe://test/client/web" in result.err) == bool(status)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_removal_of_a_forgotten_replica_needs_an_order_with_tls(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], has_tls: bool
+) -> None:
+    tls, host_id = create_certificates(tmp_path / "tls"), "4b4d9af6-3e23-40ca-90ea-1c6f7df0e3d0"
+    async with InProcessNodes(tmp_path, capsys) as nodes:
+        node = await nodes.start("a", tls=tls / "a" if has_tls else None)
+        node.membership.merge_replicas([ReplicaEntry(host_id, 7, "127.0.0.9:7000")])
+        await wait_until(lambda: any(member.get("absent-members") for member in node.gossiper.members()))
+        port = node.addresses.admin.rpartition(":")[2]
+        options = ("-h", "127.0.0.1", "--tls", str(tls / "alice")) if has_tls else ()
+        assert f"Note: host ID {host_id} is down" in (await run_nodetool(capsys, *options, "status", port=port)).out
+        if has_tls:
+            operator = Tls(tls / "alice")
+            order = Order("remove", host_id, 7, int(time.time()) + 600, "127.0.0.9:7000")
+            changes: list[dict[str, Any]] = [
+                {"action": "assassinate"},
+                {"target": "another"},
+                {"generation": 6},
+                {"endpoint": "127.0.0.8:7000"},
+                {"expires_at": 1},
+            ]
+            invalid_orders = [sign_order(operator, replace(order, **change)) for change in changes]
+            for text in "", sign_order(Tls(tls / "b"), order), *invalid_orders:
+                request = admin_pb2.RemoveRequest(host_id=host_id, order=text, force=True)
+                with pytest.raises(LifecycleError, match="operator"):
+                    await GossipAdmin(node.gossiper, node)._remove(request)
+            assert node.list_absent_members()
+        result = await run_nodetool(capsys, *options, "removenode", "--force", host_id[:8], port=port)
+        assert result.out.startswith("Removed 127.0.0.9:7000"), result
+        assert not node.list_absent_members()
 
 
 def test_commands_in_the_security_guide_create_the_documented_certificates(
