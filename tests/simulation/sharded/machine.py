@@ -131,8 +131,8 @@ class ShardedMachine(Machine):
         watermarks, disk = node.repair_service.peer_service.watermarks[node.keyspace], self.disk
         find_stale_buckets = watermarks.find_stale_buckets
 
-        def find_and_record(token_range: TokenRange, purge_watermarks: Versions) -> Buckets:
-            if (buckets := find_stale_buckets(token_range, purge_watermarks)).any():
+        def find_and_record(token_range: TokenRange, purge_watermarks: Versions, *, is_trial: bool = False) -> Buckets:
+            if (buckets := find_stale_buckets(token_range, purge_watermarks, is_trial=is_trial)).any() and not is_trial:
                 self.oracle.record_stale(disk, np.flatnonzero(buckets).tolist())
             return buckets
 
