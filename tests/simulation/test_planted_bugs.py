@@ -403,7 +403,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a replacement that reaches no member neither starts a cluster nor serves reads",
-        711,
+        19,
         "lost_write",
         SourcePatch(ShadowRound, "_is_replacement_pending", ("return target", "return False and target")),
         SourcePatch(
