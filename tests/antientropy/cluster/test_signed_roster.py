@@ -174,7 +174,8 @@ async def test_newcomer_rejects_the_unsigned_removal_of_a_member_that_is_down(se
     await cluster.kill(2)
     with patch.object(RosterExchange, "_merge_from", AsyncMock(return_value=False)):
         await secure.start(4)
-        await cluster.wait_until(lambda: any(view.host_id == VICTIM for view in cluster[4].gossiper.members()))
+        await asyncio.sleep(15)
+    assert [view.alive for view in cluster[4].gossiper.members() if view.host_id == VICTIM] == [False]
     forged = Roster(members={ATTACKER: cluster[3].roster.members[ATTACKER]}, removed={VICTIM: 2**62})
     assert VICTIM not in cluster[4].roster.members
     with pytest.raises(PeerMessageError, match="rejected the removal"):
