@@ -159,6 +159,17 @@ class WatermarkStore:
             before = self.read()
             self._write_all(before, before.with_inherited(sponsors, buckets))
 
+    def adopt_purge(self, purge_watermarks: tombstones.Versions) -> None:
+        """Remember the purges of a replica with which the whole store has just been found equal.
+
+        A node that was filled by a partial repair must be able to reject a stale backup after its sources are gone.
+        """
+        with self._lock:
+            before = self.read()
+            columns = (before.fence, before.repaired, before.purge_watermarks)
+            after = tombstones.Watermarks(*(tombstones.merge_versions(column, purge_watermarks) for column in columns))
+            self._write_all(before, after)
+
     def find_stale_buckets(
         self, token_range: TokenRange, purge_watermarks: tombstones.Versions, *, is_trial: bool = False
     ) -> tombstones.Buckets:

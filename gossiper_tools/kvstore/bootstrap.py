@@ -41,6 +41,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from antientropy.core.tombstones import PURGE_WATERMARK_KEY, decode_versions, merge_versions
 from antientropy.errors import AntiEntropyError, StoreError
 from antientropy.models import RepairState
 from antientropy.service import RepairService
@@ -59,6 +60,7 @@ from gossiper_tools.kvstore.limits import (
 )
 from gossiper_tools.kvstore.membership import AWAITING_ROWS_KEY, COPIED_RETIREMENTS_KEY, ORIGIN_KEY, PEAK_TOTAL_KEY
 from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList, Seat
+from gossiper_tools.kvstore.versions import version_at
 from peerkit.logs import LogLimiter, get_logger
 
 _log = get_logger(__name__)
@@ -88,6 +90,8 @@ class ReplicaStatus:
     origin: str
     members: frozenset[str]
     """The endpoints of all nodes that may hold rows, as far as the replica knows."""
+    purge_watermarks: bytes = b""
+    """The encoded purge watermarks, or nothing if the replica has never purged."""
 
 
 DescribePeer = Callable[[str], Awaitable[ReplicaStatus]]
@@ -177,7 +181,8 @@ class Bootstrap:
 
     def describe(self, members: frozenset[str]) -> ReplicaStatus:
         """Return the status of this replica, which knows the nodes in ``members``."""
-        return ReplicaStatus(self.generation, not self.reason, not self._store.row_count, self._origin, members)
+        is_empty, purge_watermarks = not self._store.row_count, self._store.read_metadata(PURGE_WATERMARK_KEY) or b""
+        return ReplicaStatus(self.generation, not self.reason, is_empty, self._origin, members, purge_watermarks)
 
     # --- The list of replicas ---
 
@@ -387,7 +392,10 @@ class Bootstrap:
                 statuses = await self._sync(repair_service, placement, local_endpoint, describe_peer)
                 if get_placement().list_digest != placement.list_digest:
                     continue  # The attempt counted the wrong replicas, or this node was retired during it.
-                if is_sync_sufficient(placement, local_endpoint, statuses):
+                is_sufficient = is_sync_sufficient(placement, local_endpoint, statuses)
+                if is_sufficient and await self._adopt_purges(repair_service, statuses.values()):
+                    if get_placement().list_digest != placement.list_digest:
+                        continue
                     await self._finish_sync(total, list(statuses.values()))
                 elif backoff_seconds >= BOOTSTRAP_RETRY_SECONDS_MAX / 3 and self._absent_members:
                     self._report_blocker(
@@ -424,6 +432,25 @@ class Bootstrap:
         # A peer that has restarted in the meantime may have taken part with other rows than it had described.
         after = await _describe_peers(synced_peers & before.keys(), local_endpoint, describe_peer)
         return local | {peer: before[peer] for peer in after if after[peer].generation == before[peer].generation}
+
+    async def _adopt_purges(self, repair_service: RepairService, statuses: Iterable[ReplicaStatus]) -> bool:
+        """Return True once the purge watermarks of the sources have been saved.
+
+        Otherwise nobody could recognize a stale backup once every node that saw a purge has been refilled.
+        """
+        encoded = [status.purge_watermarks for status in statuses if status.is_complete and status.purge_watermarks]
+        if not (self.reason and encoded):
+            return True
+        try:
+            watermarks = merge_versions(*map(decode_versions, encoded))
+            if int(watermarks.max()) > version_at(self._wall_clock()):  # It would block current writes.
+                self._report_blocker("a peer reports a purge in the future; check the clocks")
+                return False
+            await asyncio.to_thread(repair_service.peer_service.watermarks[KEYSPACE].adopt_purge, watermarks)
+        except (StoreError, ValueError) as error:
+            self._report_blocker(f"cannot save the purge watermarks of its peers: {error}")
+            return False
+        return True
 
     async def _finish_sync(self, total: int, statuses: list[ReplicaStatus]) -> None:
         if self.reason:

@@ -111,7 +111,9 @@ class RemoteReplica:
             raise InvalidRequestError("invalid response: the origin of the replica is malformed")
         self._bootstrap.merge_replicas(replica_list_from_pb(reply.replica_list))
         members = frozenset(reply.members)
-        return ReplicaStatus(reply.generation, reply.is_complete, reply.is_empty, reply.origin, members)
+        return ReplicaStatus(
+            reply.generation, reply.is_complete, reply.is_empty, reply.origin, members, reply.purge_watermarks
+        )
 
     async def _call(self, method: str, request: Any, timeout_seconds: float | None = None) -> Any:
         """Send a call with the digest of the list of replicas. If the lists differ, merge them and send it again."""
@@ -208,6 +210,7 @@ class ReplicaService(pb_grpc.ReplicaServiceServicer):
             is_empty=status.is_empty,
             origin=status.origin,
             members=sorted(status.members),
+            purge_watermarks=status.purge_watermarks,
             replica_list=replica_list_to_pb(replicas),
         )
 

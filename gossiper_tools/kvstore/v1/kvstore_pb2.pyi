@@ -375,6 +375,7 @@ class DescribeReplicaResponse(_message.Message):
     ORIGIN_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     REPLICA_LIST_FIELD_NUMBER: _builtins.int
+    PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """The gossip generation, which changes when the node restarts."""
     is_complete: _builtins.bool
@@ -383,6 +384,8 @@ class DescribeReplicaResponse(_message.Message):
     """Whether the replica has neither rows nor tombstones."""
     origin: _builtins.str
     """Identifies the founding of the cluster from which the rows descend."""
+    purge_watermarks: _builtins.bytes
+    """The purge watermark of each bucket, as it is stored. It is empty if the replica has never purged."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The endpoints of all replicas that the node knows, including its own and those that are down."""
@@ -398,10 +401,11 @@ class DescribeReplicaResponse(_message.Message):
         origin: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
         replica_list: _abc.Iterable[Global___ReplicaEntry] | None = ...,
+        purge_watermarks: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_complete", b"is_complete", "is_empty", b"is_empty", "members", b"members", "origin", b"origin", "replica_list", b"replica_list"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "is_complete", b"is_complete", "is_empty", b"is_empty", "members", b"members", "origin", b"origin", "purge_watermarks", b"purge_watermarks", "replica_list", b"replica_list"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -548,3 +548,31 @@ def test_backup_from_before_a_purge_is_rejected_with_complete_advice(is_peer_wip
         await assert_recovers(nodes, 1, 2, 3)
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_purge_is_remembered_after_every_node_has_been_refilled(is_empty: bool) -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await nodes.put(1, b"lake", b"Como")
+        await asyncio.sleep(1)
+        rows = nodes.machines[3].directory / "rows"
+        backup = shutil.copytree(rows, rows.with_name("backup"))
+        if not is_empty:
+            await nodes.put(1, KEY, VALUE)
+        await purge_a_tombstone(nodes)
+        for number in 1, 2, 3:
+            await nodes.stop(number)
+            nodes.machines[number].lose_rows()
+            await nodes.start(number)
+            await nodes.wait_until_complete(number)
+            assert nodes[number].repair.peer_service.watermarks[KEYSPACE].read().purge_watermarks.any()
+        await nodes.stop(3)
+        nodes.machines[3].lose_rows()
+        backup.rename(rows)
+        await nodes.start(3)
+        await asyncio.sleep(30)
+        assert nodes.is_bootstrapping(3)
+        assert b"Como" not in [await nodes.get(number, b"lake", Consistency.LOCAL) for number in (1, 2)]
+
+    run_scenario(scenario)
