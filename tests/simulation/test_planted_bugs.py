@@ -386,7 +386,7 @@ STORE_BUGS = (
     ),
     PlantedBug(
         "a tombstone is stored on a majority before a read reports the deletion",
-        14,
+        1682,
         "resurrected_row",
         SourcePatch(
             coordinator.Coordinator,
@@ -450,8 +450,8 @@ OVERLOAD_BUGS = (
 SHARDED_BUGS = (
     PlantedBug(
         "a new owner enrolls before it accepts rows",
-        122,
-        "handoff_stuck",
+        3,
+        "holder_omitted",
         SourcePatch(
             roster,
             "follow_placement",
@@ -460,7 +460,7 @@ SHARDED_BUGS = (
     ),
     PlantedBug(
         "a new owner inherits the watermarks",
-        3,
+        18,
         "healthy_replica_stale",
         SourcePatch(tombstones.Watermarks, "with_inherited", ("return Watermarks(", "return self or Watermarks(")),
     ),
