@@ -23,3 +23,31 @@ def find_example(name: str, with_text: str) -> str:
     """Return the only Python code block of the page ``name`` that contains ``with_text``."""
     (match,) = (block for block in find_code_blocks(name) if with_text in block)
     return match
+
+
+def parse_session(block: str) -> list[tuple[str, str]]:
+    """Return each command of a ``console`` block, without its ``$`` prompt, and the output that follows it."""
+    assert block.startswith("$ "), f"a console block must start with a prompt: {block[:60]!r}"
+    parts = [part.replace("\\\n", "").partition("\n") for part in re.split(r"(?m)^\$ ", block)[1:]]
+    return [(command.strip(), output) for command, _, output in parts]
+
+
+#: Identifiers, addresses, times and other numbers, together with units that scale with the number.
+_VOLATILE = re.compile(
+    r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{8,}\b|\d(?:[\d.,:]*\d)?(?: ?(?:[mµ]?s|[kKM]i?B|B)\b)?"
+)
+
+
+def assert_output_matches(documented: str, actual: str, *, exact: bool = False) -> None:
+    """Assert that a page shows the output that a command really printed.
+
+    A documented line that consists of ``...`` stands for any number of lines. Blank lines and the width of spaces are
+    ignored. Unless ``exact`` is set, numbers and hexadecimal identifiers may differ too.
+    """
+
+    def normalize(text: str) -> list[str]:
+        lines = (text if exact else _VOLATILE.sub("#", text)).splitlines()
+        return [" ".join(line.split()) + "\n" for line in lines if line.strip()]
+
+    pattern = "".join(r"(?:.*\n)*?" if line == "...\n" else re.escape(line) for line in normalize(documented))
+    assert re.fullmatch(pattern, "".join(normalize(actual))), f"the page shows:\n{documented}\nthe output is:\n{actual}"
