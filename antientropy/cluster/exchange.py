@@ -159,6 +159,19 @@ class RosterExchange:
         )
         return await self._exchange_all(peers, template)
 
+    async def exchange_with_newcomers(self) -> None:
+        """Exchange rosters with the sharded nodes that gossip considers alive, but that the roster does not list yet.
+
+        Raises:
+            StoreError: The merged roster could not be saved.
+        """
+        peers = {
+            view.host_id: view.endpoint
+            for view in self._gossiper.members()
+            if view.alive and view.host_id and view.get(DIGEST_KEY) and view.host_id not in self._ring.roster.members
+        }
+        await self._exchange_all(peers, pb.ExchangeRosterRequest())
+
     async def _exchange_all(self, peers: Mapping[str, str], template: pb.ExchangeRosterRequest) -> dict[str, Reply]:
         calls = (self._exchange(host_id, endpoint, template) for host_id, endpoint in peers.items())
         replies = {}

@@ -590,7 +590,8 @@ class ShardedNode(ReplicaNode):
     async def cleanup(self, *, timeout_seconds: float | None = None) -> int:
         """Wait until this node has handed off and dropped every partition that it does not own.
 
-        That happens by itself, so call this only to wait for it.
+        That happens by itself, so call this only to wait for it. It includes the partitions that move to a node that
+        has just joined, provided that this node considers it alive.
 
         Args:
             timeout_seconds: The longest time to wait, or None to wait indefinitely.
@@ -603,6 +604,7 @@ class ShardedNode(ReplicaNode):
         """
         self._check_running()
         dropped_count = self.status().rows_dropped
+        await self._exchange.exchange_with_newcomers()
         reached_count = len(await self._exchange.exchange_with(self.roster.members)) + 1
         if 2 * reached_count <= len(self.roster.members):
             raise ClusterError(

@@ -417,6 +417,18 @@ async def test_half_of_a_cluster_does_not_change_its_members(cluster: ShardedClu
 
 
 @in_cluster
+async def test_cleanup_waits_for_a_live_node_that_is_not_in_the_roster_yet(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    with patch("antientropy.cluster.exchange._PEERS_PER_ROUND", 0):
+        await cluster.start(4)
+        await cluster.wait_until(lambda: cluster[1].gossiper.is_alive(cluster.endpoint(4)))
+        assert len(cluster[1].roster.members) == 3
+        cleanup = asyncio.create_task(cluster[1].cleanup(timeout_seconds=200))
+        await asyncio.sleep(1)
+    assert await cleanup == len(KEYS) - cluster[1].store.row_count > 0
+
+
+@in_cluster
 async def test_split_after_forced_removals_on_both_sides_is_reported(cluster: ShardedCluster) -> None:
     await split_evenly(cluster)
     for number, removed in ((1, 3), (1, 4), (3, 1), (3, 2)):
