@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import os
+import threading
+import weakref
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from filelock import FileLock
+from typing import Final
 
 
 def replace_file(path: Path, *parts: bytes) -> None:
@@ -60,23 +58,61 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def lock_file(path: Path) -> FileLock:
-    """Acquire an exclusive lock on a file without waiting, and create the file if necessary.
+class FileLock:
+    """An exclusive lock on a file, which is held until it is released or the process exits.
 
-    The lock is held until it is released or the process exits. A forked child does not inherit it.
-
-    Returns:
-        The acquired lock.
+    The constructor creates the file if necessary, and does not wait. A forked child does not inherit the lock.
 
     Raises:
-        BlockingIOError: If the lock is already held.
+        BlockingIOError: If the lock is already held, by this process or by another one.
         OSError: If the file cannot be opened or locked.
     """
-    from filelock import FileLock, Timeout  # noqa: PLC0415 - many nodes have no data directory
 
-    lock = FileLock(path, timeout=0, thread_local=False)
-    try:
-        lock.acquire()
-    except Timeout:
-        raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK), str(path)) from None
-    return lock
+    def __init__(self, path: Path) -> None:
+        self._descriptor: int | None = None
+        with _fork_mutex:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BaseException:
+                os.close(descriptor)
+                raise
+            self._descriptor = descriptor
+            _locks.add(self)
+
+    @property
+    def is_locked(self) -> bool:
+        """True if this process still holds the lock."""
+        return self._descriptor is not None
+
+    def release(self) -> None:
+        """Release the lock, unless it is already released."""
+        with _fork_mutex:
+            if self._descriptor is not None:
+                # Closing is not enough, because a child that was just forked may still have a copy of the descriptor.
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+                self._close()
+
+    def _close(self) -> None:
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
+
+    def __del__(self) -> None:
+        self._close()
+
+
+def _drop_inherited_locks() -> None:
+    """Close a new child's copies of the descriptors. Unlocking them would release the parent's locks too."""
+    _fork_mutex.release()
+    for lock in list(_locks):
+        with contextlib.suppress(OSError):
+            lock._close()  # noqa: SLF001
+
+
+_locks: Final[weakref.WeakSet[FileLock]] = weakref.WeakSet()
+#: Prevents a fork while a lock's descriptor is open but not yet recorded.
+_fork_mutex: Final = threading.RLock()
+os.register_at_fork(
+    before=_fork_mutex.acquire, after_in_parent=_fork_mutex.release, after_in_child=_drop_inherited_locks
+)

@@ -24,7 +24,7 @@ LOG_QUEUE_MAX: Final = 10_000
 LOG_WAIT_SECONDS_MAX: Final = 1.0
 _POLL_SECONDS: Final = 0.002
 #: The loggers of the libraries that run in the same threads.
-_LIBRARY_LOGGERS: Final = ("asyncio", "grpc._cython.cygrpc", "grpc.aio._call", "grpc.aio._server", "filelock")
+_LIBRARY_LOGGERS: Final = ("asyncio", "grpc._cython.cygrpc", "grpc.aio._call", "grpc.aio._server")
 
 
 class _ThreadState(threading.local):

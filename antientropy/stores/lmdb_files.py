@@ -33,7 +33,6 @@ from typing import Final, cast
 
 import lmdb
 import numpy as np
-from filelock import FileLock
 
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
@@ -47,7 +46,7 @@ from antientropy.errors import (
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
 from antientropy.stores.base import ScrubResult
-from peerkit.files import lock_file
+from peerkit.files import FileLock
 
 STORE_FORMAT: Final = b"antientropy rows 2"
 STORE_FORMAT_V1: Final = b"antientropy rows 1"
@@ -155,7 +154,7 @@ def lock_directory(path: Path) -> FileLock:
     """  # noqa: DOC501 - _make_store_error() returns a StoreError
     try:
         path.mkdir(0o700, parents=True, exist_ok=True)  # Otherwise every local user could read the rows.
-        return lock_file(path / "owner.lock")
+        return FileLock(path / "owner.lock")
     except BlockingIOError as error:
         raise StoreInUseError(
             f"{path}: in use by another store or process; stop it, or use another directory"

@@ -29,7 +29,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 import xxhash
 
@@ -52,11 +52,8 @@ from gossiper.core.versions import version_of
 from gossiper.errors import LocalStateError, PeerProtocolError
 from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX
 from gossiper.wire.codec import decode_saved_states, encode
-from peerkit.files import lock_file, read_file, replace_file, sync_directory
+from peerkit.files import FileLock, read_file, replace_file, sync_directory
 from peerkit.logs import get_logger
-
-if TYPE_CHECKING:
-    from filelock import FileLock
 
 logger = get_logger(__name__)
 
@@ -269,7 +266,7 @@ def _lock_directory(directory: Path) -> FileLock:
     with _translate_os_errors("cannot lock", path):
         directory.mkdir(parents=True, exist_ok=True)
         try:
-            lock = lock_file(path)
+            lock = FileLock(path)
         except BlockingIOError:
             pid = path.read_text(errors="replace").strip()
             raise LocalStateError(

@@ -17,7 +17,7 @@ from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until
 from gossiper_tools.kvstore.errors import KvStoreError
-from peerkit.files import lock_file
+from peerkit.files import FileLock
 from peerkit.tls.credentials import TlsError
 from peerkit.tls.identity import NODE, OPERATOR
 
@@ -65,7 +65,7 @@ class LocalNode(Child):
         path = self.directory / "data" / "gossip" / LOCK_NAME
         try:
             if path.exists():
-                lock_file(path).release()
+                FileLock(path).release()
         except BlockingIOError:
             raise ChildError(
                 f"{self.name} in {self.directory.parent} is already running (process {path.read_text().strip()}); "

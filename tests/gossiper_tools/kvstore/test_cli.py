@@ -21,7 +21,7 @@ from gossiper_tools.kvstore.coordinator import Mutation
 from gossiper_tools.kvstore.devcluster import demo
 from gossiper_tools.kvstore.errors import InputError, NotEnoughReplicasError
 from gossiper_tools.kvstore.jsonl import escape_bytes, load_file, row_to_json
-from peerkit.files import lock_file
+from peerkit.files import FileLock
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def test_every_command_has_examples_in_its_help(run: Run, command: str) -> None:
 def test_cluster_does_not_start_in_the_directory_of_a_running_cluster(run: Run, tmp_path: Path) -> None:
     lock_path, ready_file = tmp_path / "node2" / "data" / "gossip" / "gossip.lock", tmp_path / "node2" / "ready.json"
     lock_path.parent.mkdir(parents=True)
-    file_lock = lock_file(lock_path)
+    file_lock = FileLock(lock_path)
     lock_path.write_text("4711\n")
     ready_file.write_text("{}")
     result = run("cluster", "--data", str(tmp_path), "--base-port", "0")
