@@ -158,9 +158,6 @@ def run_command(
             sys.stdout.flush()
     except click.exceptions.Exit as exit_request:
         return exit_request.exit_code
-    except click.exceptions.NoArgsIsHelpError as error:
-        click.echo(error.format_message())
-        return 0
     except click.UsageError as error:
         return _report_failure(name, [_format_usage_error(name, error)], EXIT_USAGE)
     except (click.ClickException, *errors) as error:  # type: ignore[misc]  # mypy rejects the unpacked tuple
@@ -212,6 +209,13 @@ class CommandGroup(click.Group):
     def __init__(self, *args: Any, never_suggested: Collection[str] = (), **settings: Any) -> None:
         super().__init__(*args, **settings)
         self._never_suggested = never_suggested
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, or print the help and succeed if there are none. Click 8.2 made that a usage error."""
+        if not args and self.no_args_is_help and not ctx.resilient_parsing:
+            click.echo(ctx.get_help())
+            ctx.exit()
+        return super().parse_args(ctx, args)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -102,8 +102,6 @@ class _RedactingCommand(click.Command):
     def _redact_errors(self) -> Iterator[None]:
         try:
             yield
-        except click.exceptions.NoArgsIsHelpError:
-            raise
         except click.UsageError as error:
             # The shell splits an unquoted URL at a space in its password, which leaves an argument such as word@host.
             values = [value for value in self._values if "@" in value or _CREDENTIALS.search(value)]
