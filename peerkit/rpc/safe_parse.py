@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
-from google.protobuf.descriptor import Descriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 #: The maximum number of fields in one message. This allows the digests of over 100,000 endpoints, and takes 15 MB.
@@ -19,6 +19,8 @@ FIELDS_MAX: Final = 1 << 17
 _PACKED_BYTES_PER_FIELD: Final = 16
 #: The size below which a message is parsed without counting its fields, each of which takes two bytes or more.
 _FIELD_COUNT_THRESHOLD_BYTES: Final = 2 * FIELDS_MAX
+#: A list of any other type can be sent in the packed encoding.
+_UNPACKED_TYPES: Final = (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_MESSAGE)
 
 _M = TypeVar("_M", bound=Message)
 
@@ -97,11 +99,16 @@ def _classify_tags(descriptor: Any) -> tuple[dict[int, Descriptor], set[int]]:
     """
     fields = {field.number << 3 | 2: field for field in descriptor.fields}
     nested_types = {tag: field.message_type for tag, field in fields.items() if field.message_type is not None}
-    packed_tags = {tag for tag, field in fields.items() if field.is_packed}
+    packed_tags = {tag for tag, field in fields.items() if is_repeated(field) and field.cpp_type not in _UNPACKED_TYPES}
     return {
         tag: message_type for tag, message_type in nested_types.items() if _has_nested_or_repeated_fields(message_type)
     }, packed_tags
 
 
 def _has_nested_or_repeated_fields(descriptor: Any) -> bool:
-    return any(field.message_type is not None or field.is_repeated for field in descriptor.fields)
+    return any(field.message_type is not None or is_repeated(field) for field in descriptor.fields)
+
+
+def is_repeated(field: Any) -> bool:
+    """Return True if ``field`` is a list. Old protobuf versions have only ``label``, which new ones have removed."""
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper.v1 import gossip_pb2 as pb
-from peerkit.rpc.safe_parse import FIELDS_MAX, count_fields, parse
+from peerkit.rpc.safe_parse import FIELDS_MAX, count_fields, is_repeated, parse
 
 values = st.builds(pb.Value, key=st.text(max_size=3), version=st.integers(0, 2**64 - 1), value=st.text(max_size=200))
 states = st.builds(pb.EndpointState, endpoint=st.text(max_size=3), values=st.lists(values, max_size=3))
@@ -24,7 +24,7 @@ def count_parsed_fields(message: Message) -> int:
     """Count the fields of a parsed message, as a reference for ``count_fields``."""
     count = 0
     for field, value in message.ListFields():
-        items = value if field.is_repeated else [value]
+        items = value if is_repeated(field) else [value]
         count += len(items)
         if field.message_type is not None and field.message_type.name not in {"Sender", "Value"}:
             count += sum(map(count_parsed_fields, items))
