@@ -1,4 +1,9 @@
-# Every target sets up its own prerequisites in .venv. None requires root or writes outside this directory.
+# Every target installs the Python packages that it needs in .venv. PYTHON=python3.14 chooses the interpreter.
+#
+# `make test` also installs system packages with apt-get, if it runs as root or sudo needs no password: PostgreSQL,
+# MariaDB, PgBouncer, Redis, Prometheus, Chromium, iproute2 and systemd, where missing. It starts none of their services.
+# It puts kustomize and actionlint in build/ if micromamba or Go is present. TEST_NO_INSTALL=1 prevents all of this.
+# A test whose program is missing is skipped, or fails if TEST_NO_SKIPS=1, as in CI. See scripts/programs.py.
 .DEFAULT_GOAL := help
 .PHONY: help cluster demo docs test soak mutate guards bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
@@ -18,7 +23,7 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run every check: lint, types, import contracts, generated code, all tests (15 min on two cores)
+test: setup-dev  ## Run all checks and tests (under 10 min). Installs missing servers and Chromium with apt-get if it can
 	@$(PYTHON_IN_VENV) -m scripts.check --tests -- $(ARGS)
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
@@ -27,10 +32,10 @@ soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hour
 mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
 
-guards: setup-dev  ## Remove each guard that SECURITY.md lists and check that its test fails: ARGS=--help (20 min)
+guards: setup-dev  ## Remove each guard that SECURITY.md lists and check that its test fails: ARGS=--help (25 min)
 	@$(PYTHON_IN_VENV) -m scripts.guards $(ARGS)
 
-bench: setup-dev  ## Run the benchmarks (90 min): ARGS="exchange repair" selects some, ARGS=--write updates the docs
+bench: setup-dev  ## Run the benchmarks (45 min): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
 
 check: setup-dev  ## Run the fast checks only: lint, types, import contracts, generated code

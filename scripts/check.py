@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
+
+from scripts.programs import install_programs
 
 ROOT = Path(__file__).resolve().parent.parent
 WORKERS = 3
@@ -46,19 +47,6 @@ def run_static_checks() -> list[str]:
     return failed_titles
 
 
-def install_servers() -> None:
-    """Install the database servers and Redis if apt-get is usable. Tests that need them are skipped otherwise."""
-    programs = ("pg_ctlcluster", "mariadbd", "pgbouncer", "redis-server")
-    server_paths = [shutil.which(name, path="/usr/sbin:/usr/bin") for name in programs]
-    if all(server_paths) or os.geteuid() != 0 or shutil.which("apt-get") is None:
-        return
-    packages = ["postgresql", "mariadb-server", "pgbouncer", "redis-server"]
-    print(f"installing {', '.join(packages)} for the tests", flush=True)
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
-    for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
-        subprocess.run(["apt-get", "-qq", *command], check=False, env=environment, stdout=subprocess.DEVNULL)
-
-
 def run_tests(arguments: list[str]) -> int:
     """Run pytest and return its exit status."""
     # pytest-benchmark is disabled because it warns when tests run in parallel, and warnings are errors here.
@@ -85,7 +73,7 @@ def main() -> int:
         return 1
     if not options.tests:
         return 0
-    install_servers()
+    install_programs()
     return run_tests(options.arguments)
 
 

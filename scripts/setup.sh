@@ -1,6 +1,7 @@
 #!/bin/sh
 # Creates .venv and installs the package into it in editable mode. Usage: `sh scripts/setup.sh runtime|dev`.
 # It requires only Python >= 3.11 with venv. If .venv is already up to date, it installs nothing and uses no network.
+# Set PYTHON to choose the interpreter, as in `make test PYTHON=python3.14`. If .venv has another one, it is rebuilt.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -17,7 +18,12 @@ is_installed() {
 
 find_python() {
     found=""
-    for candidate in python3 python3.11 python3.12 python3.13 python3.14 python; do
+    if [ -n "${PYTHON:-}" ]; then
+        set -- "$PYTHON"
+    else
+        set -- python3 python3.11 python3.12 python3.13 python3.14 python
+    fi
+    for candidate in "$@"; do
         command -v "$candidate" > /dev/null 2>&1 || continue
         version=$("$candidate" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2> /dev/null) || continue
         if ! "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
@@ -28,16 +34,23 @@ find_python() {
             return 0
         fi
     done
-    echo "setup: Python 3.11 or newer with venv is required; found:${found:- no Python}" >&2
+    echo "setup: Python 3.11 or newer with venv is required; found:${found:- no ${PYTHON:-Python}}" >&2
     exit 1
 }
 
-if [ ! -e "$unfinished_marker" ] && "$python" -c '' 2> /dev/null; then
+# Succeeds if the installation in .venv was completed, and its interpreter works and is the chosen one.
+is_usable() {
+    identify='import sys; print(sys.version)'
+    [ ! -e "$unfinished_marker" ] && actual=$("$python" -c "$identify" 2> /dev/null) || return 1
+    [ -z "${PYTHON:-}" ] || [ "$actual" = "$("$PYTHON" -c "$identify" 2> /dev/null)" ]
+}
+
+if is_usable; then
     if is_installed dev || { [ "$level" = runtime ] && is_installed runtime; }; then
         exit 0
     fi
 fi
-if [ -e "$unfinished_marker" ] || ! "$python" -m pip --version > /dev/null 2>&1; then
+if ! is_usable || ! "$python" -m pip --version > /dev/null 2>&1; then
     find_python
     echo "setup: creating .venv with $candidate ($version)"
     rm -rf .venv

@@ -1,145 +1,284 @@
-"""Tests the built wheel, as installed by ``pip install .``, rather than the source checkout.
+"""Tests the release files, and the wheel with both the lowest and the newest dependencies that it allows.
 
-The wheel is installed with the newest dependencies into a clean environment and used from an empty directory, so that
-nothing can be imported from the checkout. This also verifies that the code generated for the oldest supported protobuf
-and grpcio works with the current releases.
+The wheel is built from the source distribution, installed into clean environments and used from an empty directory, so
+that nothing can be imported from the checkout. On Python 3.11, the lowest versions are exactly the floors in
+pyproject.toml. Later Pythons have no wheels for some of those, and get the lowest versions that have one.
 """
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import subprocess
 import sys
-import venv
+import tarfile
+import tomllib
+import urllib.request
 import zipfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
+from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+from sql_servers import NewDatabase, run_sql
+from uv import find_uv_bin
 
 ROOT = Path(__file__).resolve().parents[2]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
-COMMANDS = ("kvstore", "nodetool", "gossiper", "antientropy")
+#: OpenTelemetry needs a newer protobuf than our floor, so the extra "tracing" has an environment of its own.
+EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name != "tracing")
 
 pytestmark = [pytest.mark.wheel, pytest.mark.process, pytest.mark.timeout(300)]
 
 
 @dataclass(frozen=True)
 class Installation:
-    """A clean virtual environment in which the wheel is installed."""
+    """A clean virtual environment in which the wheel is installed. Commands run in its directory."""
 
-    wheel: Path
-    bin_directory: Path
-    working_directory: Path
+    directory: Path
 
-    def run(self, *command: str, timeout_seconds: float = 30) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [str(self.bin_directory / command[0]), *command[1:]],
-            cwd=self.working_directory,
-            env=self.environment(),
+    def run(self, program: str, *arguments: str, status: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run an installed program, and check its exit status."""
+        result = subprocess.run(
+            [self.directory / "bin" / program, *arguments],
+            cwd=self.directory,
+            env=get_clean_environment() | variables,
             text=True,
             capture_output=True,
             check=False,
-            timeout=timeout_seconds,
+            timeout=200,
         )
+        assert result.returncode == status, result.stdout + result.stderr
+        assert "Traceback" not in result.stderr, result.stderr
+        return result
 
-    def environment(self) -> dict[str, str]:
-        """Return the current environment without the variables that could expose the checkout."""
-        return {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "VIRTUAL_ENV"))}
+    @contextmanager
+    def run_cluster(self, data: Path, *options: str) -> Iterator[dict[str, Any]]:
+        """Run ``kvstore cluster`` and yield its description. Afterwards, check that no node logged an error."""
+        options = ("--base-port=0", "--interval-seconds=0.2", "--output=json", f"--data={data}", *options)
+        with subprocess.Popen(
+            [self.directory / "bin" / "kvstore", "cluster", *options],
+            cwd=self.directory,
+            env=get_clean_environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+        ) as process:
+            try:
+                assert process.stdout is not None
+                yield json.loads(process.stdout.readline())
+                logs = [path.read_text() for path in data.glob("node*/*log")]
+            finally:
+                process.terminate()
+        assert process.returncode == 0
+        assert logs
+        assert not any("Traceback" in log for log in logs), "".join(logs)
+
+
+def get_clean_environment() -> dict[str, str]:
+    """Return the current environment without the variables that could expose the checkout."""
+    return {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "VIRTUAL_ENV"))}
+
+
+def list_requirements(extras: Sequence[str]) -> list[Requirement]:
+    """Return the requirements of the package and of ``extras`` that apply to this Python."""
+    lines = [*PROJECT["dependencies"], *(line for name in extras for line in PROJECT["optional-dependencies"][name])]
+    return [item for item in map(Requirement, lines) if item.marker is None or item.marker.evaluate()]
+
+
+def list_versions_above_floor(installation: Installation, requirements: Sequence[Requirement]) -> list[str]:
+    paths = [str(path) for path in installation.directory.glob("lib/*/site-packages")]
+    versions = {canonicalize_name(item.name): Version(item.version) for item in metadata.distributions(path=paths)}
+    return [
+        f"{item} resolves to {version}"
+        for item in requirements
+        if [version := versions[canonicalize_name(item.name)]] != [Version(floor.version) for floor in item.specifier]
+    ]
 
 
 @pytest.fixture(scope="module")
-def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
-    scratch = tmp_path_factory.mktemp("wheel")
-    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(scratch / "dist")]
-    subprocess.run(build, cwd=ROOT, check=True, capture_output=True, timeout=60)
-    (wheel,) = (scratch / "dist").glob("*.whl")
-    # Reuse the test environment's pip, because bootstrapping a new one takes longer than installing the wheel.
-    venv.create(scratch / "venv", with_pip=False)
-    bin_directory = scratch / "venv" / "bin"
-    working_directory = scratch / "elsewhere"
-    working_directory.mkdir()
-    target = Installation(wheel=wheel, bin_directory=bin_directory, working_directory=working_directory)
-    # Skip bytecode compilation, because only a few of the installed modules are ever imported.
-    pip = [
-        sys.executable,
-        "-m",
-        "pip",
-        "--python",
-        str(bin_directory / "python"),
-        "--quiet",
-        "--disable-pip-version-check",
-    ]
-    install = [*pip, "install", "--no-compile", str(wheel)]
-    result = subprocess.run(
-        install,
-        cwd=working_directory,
-        env=target.environment(),
-        text=True,
-        capture_output=True,
-        check=False,
-        timeout=240,
-    )
-    assert result.returncode == 0, f"pip could not install the wheel (check the network connection): {result.stderr}"
-    return target
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the source distribution, and next to it the wheel."""
+    directory = tmp_path_factory.mktemp("dist")
+    build = [sys.executable, "-m", "hatchling", "build", "--directory", str(directory), "--target"]
+    subprocess.run([*build, "sdist"], cwd=ROOT, check=True, capture_output=True)
+    (sdist,) = directory.glob("*.tar.gz")
+    subprocess.run(["tar", "-xf", sdist, "--strip-components=1"], cwd=directory, check=True)
+    subprocess.run([*build, "wheel"], cwd=directory, check=True, capture_output=True)
+    (path,) = directory.glob("*.whl")
+    return path
 
 
-def test_wheel_contains_only_the_expected_packages(installation: Installation) -> None:
-    with zipfile.ZipFile(installation.wheel) as archive:
-        names = archive.namelist()
-    top_level_names = {name.split("/")[0] for name in names}
-    assert {top for top in top_level_names if not top.endswith(".dist-info")} == set(PACKAGES)
-    assert {f"{package}/py.typed" for package in PACKAGES} <= set(names)
-    assert any(name.endswith(".dist-info/licenses/LICENSE") for name in names)
-    for source in (ROOT / "proto").rglob("*.proto"):
-        stem = source.relative_to(ROOT / "proto").with_suffix("").as_posix()
-        assert {f"{stem}_pb2.py", f"{stem}_pb2.pyi", f"{stem}_pb2_grpc.py", f"{stem}_pb2_grpc.pyi"} <= set(names)
+Install = Callable[..., Installation]
 
 
-#: Optional dependencies. A module may fail to import if one of these is missing.
-EXTRAS = ("cryptography", "psycopg", "pymysql")
+@pytest.fixture(scope="module")
+def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Install:
+    """Return a function that installs the wheel and extras with uv, which can select the lowest versions."""
+    # uv does not read pip's configuration, so pass on the settings of a private index.
+    settings = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    names = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
+    pairs = re.findall(r"(?m)^(\S+)\.(index-url|cert)='(.+)'$", settings)
+    variables = {names[key]: value for section, key, value in sorted(pairs, key=lambda pair: pair[0] == ":env:")}
+
+    def run_uv(*arguments: str) -> None:
+        command = [find_uv_bin(), "--no-config", *arguments]
+        result = subprocess.run(command, env=variables | os.environ, text=True, capture_output=True, check=False)
+        assert result.returncode == 0, f"uv failed (check the network connection): {result.stderr}"
+
+    def install(resolution: str, *extras: str) -> Installation:
+        directory = tmp_path_factory.mktemp("venv")
+        run_uv("venv", f"--python={sys.executable}", str(directory))
+        options = (f"--python={directory}", f"--resolution={resolution}", "--only-binary=:all:")
+        # Only the requirements on the command line count as direct.
+        run_uv("pip", "install", *options, str(wheel), *map(str, list_requirements(extras)))
+        return Installation(directory)
+
+    return install
 
 
-def test_every_module_can_be_imported(installation: Installation) -> None:
-    program = (
-        "import importlib, pkgutil, sys, warnings\n"
-        "warnings.simplefilter('error')\n"
-        f"for package in {PACKAGES!r}:\n"
-        "    top = importlib.import_module(package)\n"
-        "    assert 'site-packages' in top.__file__, top.__file__\n"
-        "    for module in pkgutil.walk_packages(top.__path__, package + '.'):\n"
-        # The testing helpers require pytest, which users install themselves.
-        "        name = module.name\n"
-        "        if not (name.endswith(('__main__', 'testing.plugin')) or name.startswith('antientropy.testing')):\n"
-        "            try:\n"
-        "                importlib.import_module(module.name)\n"
-        "            except Exception as error:\n"
-        "                missing = getattr(error, 'name', None) or getattr(error.__cause__, 'name', None)\n"
-        f"                assert missing in {EXTRAS!r}, error\n"
-    )
-    result = installation.run("python", "-c", program)
-    assert result.returncode == 0, result.stderr
+@pytest.fixture(scope="module")
+def lowest(install: Install) -> Installation:
+    return install("lowest-direct", *EXTRAS)
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_commands_print_usage(installation: Installation, command: str) -> None:
-    result = installation.run(command, "--help")
-    assert result.returncode == 0, result.stderr
-    assert result.stdout.startswith("Usage:")
+@pytest.fixture(scope="module")
+def newest(install: Install) -> Installation:
+    return install("highest")
 
 
-NODE_SCRIPT = """
-import pathlib, sys
-from gossiper_tools.kvstore.devcluster.processes import LocalNode
-node = LocalNode(pathlib.Path(sys.argv[1]), replication_factor=1, interval_seconds=0.1)
-node.start()
-with node.client() as client:
-    client.put(b"greeting", b"hello")
-    print(client.get(b"greeting").value.decode(), node.alive_count(), node.stop())
-node.close()
+def test_wheel_contains_only_the_expected_packages(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        names = {name for name in archive.namelist() if ".dist-info/" not in name}
+        assert any(name.endswith(".dist-info/licenses/LICENSE") for name in archive.namelist())
+    sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file()]
+    assert names == {path.relative_to(ROOT).as_posix() for path in sources if path.suffix != ".pyc"}
+    assert {f"{package}/py.typed" for package in PACKAGES} <= names
+
+
+def test_source_distribution_can_run_the_tests_and_has_no_caches(wheel: Path) -> None:
+    with tarfile.open(next(wheel.parent.glob("*.tar.gz"))) as archive:
+        paths = [Path(name).parts[1:] for name in archive.getnames()]
+    top_level_names = {parts[0] for parts in paths}
+    assert {"Makefile", "CHANGELOG.md", "proto", "scripts", "tests", "docs", ".ci", ".github"} <= top_level_names
+    assert not top_level_names & {".venv", "build", "dist", ".hypothesis"}
+    assert not any("__pycache__" in parts for parts in paths)
+
+
+def test_every_floor_can_be_installed(lowest: Installation) -> None:
+    requirements = list_requirements(EXTRAS)
+    if sys.version_info >= (3, 12):
+        requirements = [item for item in requirements if item.name in {"click", "dnspython", "prometheus-client"}]
+    assert list_versions_above_floor(lowest, requirements) == []
+
+
+#: Imports every module, except those that need pytest or one of the packages named by the arguments.
+IMPORT_ALL = f"""
+import importlib, pkgutil, sys
+for package in {PACKAGES!r}:
+    top = importlib.import_module(package)
+    assert "site-packages" in top.__file__, top.__file__
+    for _, name, _ in pkgutil.walk_packages(top.__path__, package + "."):
+        if not (name.endswith(("__main__", "testing.plugin")) or name.startswith("antientropy.testing")):
+            try:
+                importlib.import_module(name)
+            except Exception as error:
+                missing = getattr(error, "name", None) or getattr(error.__cause__, "name", None)
+                assert missing in sys.argv[1:], (name, error)
 """
 
 
-def test_installed_node_starts_and_serves_requests(installation: Installation, tmp_path: Path) -> None:
-    result = installation.run("python", "-c", NODE_SCRIPT, str(tmp_path / "node"), timeout_seconds=120)
-    assert (result.returncode, result.stdout) == (0, "hello 1 0\n"), result.stderr
+def test_every_module_can_be_imported_with_the_lowest_versions(lowest: Installation) -> None:
+    lowest.run("python", "-c", IMPORT_ALL)
+
+
+def test_every_module_can_be_imported_without_extras_and_warnings(newest: Installation) -> None:
+    newest.run("python", "-W", "error", "-c", IMPORT_ALL, "cryptography", "psycopg", "pymysql")
+
+
+def test_node_serves_requests_with_the_newest_versions(newest: Installation, tmp_path: Path) -> None:
+    with newest.run_cluster(tmp_path, "--nodes=1") as cluster:
+        newest.run("kvstore", "put", "city", "Paris", KVSTORE_NODE=cluster["nodes"][0]["clients"])
+
+
+@pytest.mark.parametrize("command", PROJECT["scripts"])
+def test_command_without_arguments_prints_its_usage(lowest: Installation, command: str) -> None:
+    assert lowest.run(command).stdout.startswith(f"Usage: {command}")
+
+
+@pytest.mark.parametrize(
+    ("command", "status", "keyword"),
+    [
+        ("antientropy compare --tabel orders", 2, "--tabel"),
+        ("antientropy compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
+        ("gossiper run --interval soon", 2, "soon"),
+        ("gossiper generation reset --data missing", 1, "missing"),
+        ("kvstore get", 2, "KEY"),
+        ("kvstore get city --node 127.0.0.1:1", 5, "127.0.0.1:1"),
+        ("nodetool statsu", 2, "'status'"),
+        ("nodetool -h 127.0.0.1 -p 1 status", 5, "127.0.0.1:1"),
+    ],
+)
+def test_error_is_one_line(lowest: Installation, command: str, status: int, keyword: str) -> None:
+    program, *arguments = command.split()
+    (line,) = lowest.run(program, *arguments, status=status).stderr.splitlines()
+    assert line.startswith(f"{program}: ")
+    assert keyword in line
+
+
+def test_demo_repairs_a_replica(lowest: Installation) -> None:
+    output = lowest.run("kvstore", "demo", "--rows=1000", "--interval-seconds=0.1").stdout
+    assert output.splitlines()[-1].startswith("all replicas identical")
+
+
+HEALTH_CHECK = """
+import grpc, pathlib, sys
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+
+files = [pathlib.Path(sys.argv[2], name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
+with grpc.secure_channel(sys.argv[1], grpc.ssl_channel_credentials(*files)) as channel:
+    print(health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest()))
+    request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="grpc.health.v1.Health")
+    (reply,) = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(iter([request]))
+    assert reply.file_descriptor_response.file_descriptor_proto
+"""
+
+
+def test_tls_cluster_serves_clients_operators_probes_and_metrics(lowest: Installation, tmp_path: Path) -> None:
+    with lowest.run_cluster(tmp_path, "--nodes=2", "--secure") as cluster:
+        first, second = cluster["nodes"]
+        tls = str(tmp_path / "tls" / "operator")
+        lowest.run("kvstore", "put", "city", "Paris", "--node", first["clients"], KVSTORE_TLS=tls)
+        lowest.run("kvstore", "get", "city", "--node", second["clients"], status=5)
+        repair = lowest.run("nodetool", "-p", second["admin"], "repair", "--output=json", KVSTORE_TLS=tls)
+        assert json.loads(repair.stdout.splitlines()[-1])["state"] == "completed"
+        assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, second["clients"], tls).stdout
+        web = json.loads((tmp_path / "node1" / "ready.json").read_text())["web"]
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{web}/metrics") as response:
+            assert b"\ngossiper_exchanges_total{" in response.read()
+
+
+def test_tables_are_repaired_from_mysql_to_postgresql(lowest: Installation, new_database: NewDatabase) -> None:
+    table = "create table city (id int primary key, name varchar(20))"
+    source = new_database("mariadb", table, "insert into city values (1, 'Paris'), (2, 'Rome')")
+    target = new_database("postgresql", table, "insert into city values (1, 'Lyon')")
+    lowest.run("antientropy", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
+    assert run_sql(target, "select name from city order by id") == [("Paris",), ("Rome",)]
+
+
+def test_spans_are_exported_with_the_lowest_opentelemetry(install: Install) -> None:
+    installation = install("lowest-direct", "tracing")
+    requirements = list(map(Requirement, PROJECT["optional-dependencies"]["tracing"]))
+    assert list_versions_above_floor(installation, requirements) == []
+    program = "from peerkit.tracing import span\nwith span('repair', caller_metadata=()): pass"
+    options = ("--traces_exporter=console", "--metrics_exporter=none", "--logs_exporter=none")
+    result = installation.run("opentelemetry-instrument", *options, "bin/python", "-c", program)
+    assert json.loads(result.stdout)["name"] == "repair"

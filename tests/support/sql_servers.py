@@ -45,7 +45,7 @@ POOL_SIZE: Final = 4
 
 
 def find_program(name: str, directory_variable: str = "") -> str:
-    """Return the path of a program. If it is not installed, skip the test, or fail it in CI.
+    """Return the path of a program. If it is not installed, skip the test.
 
     If the environment variable `directory_variable` is set, the program must be in the directory that it names.
     """
@@ -56,11 +56,7 @@ def find_program(name: str, directory_variable: str = "") -> str:
     path = shutil.which(name) or shutil.which(name, path=os.pathsep.join(map(str, _PROGRAM_DIRECTORIES)))
     if path is not None:
         return path
-    packages = "postgresql mariadb-server pgbouncer redis-server"
-    message = f"{name} is not installed (Debian, Ubuntu: apt-get install {packages})"
-    if os.environ.get("CI"):
-        pytest.fail(message)
-    pytest.skip(message)
+    pytest.skip(f"{name} is not installed")
 
 
 class SqlServer:

@@ -27,6 +27,13 @@ class TestMemory(StoreContract):
         record = store._table.rows[key]
         store._table.rows[key] = replace(record, row=replace(record.row, value=b"rot"))
 
+    def test_rows_and_metadata_survive_reopening(self, tmp_path: Path) -> None:
+        """The contract skips this test for a store that is not durable, so check that this one really is not."""
+        with self.temporary_store(tmp_path) as store:
+            store.write_metadata("mine", b"1")
+        with self.temporary_store(tmp_path) as store:
+            assert store.read_metadata("mine") is None
+
 
 class TestLmdb(StoreContract):
     def open_store(self, path: Path) -> RowStore:

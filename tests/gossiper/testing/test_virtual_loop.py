@@ -5,17 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import os
-import shutil
 import socket
-import subprocess
-import sys
 import threading
 import time
 from asyncio import base_events
 from collections import deque
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
@@ -444,60 +439,3 @@ def test_select_timeout_contract_is_unchanged(loop: VirtualEventLoop) -> None:
     with pytest.raises(VirtualDeadlockError):
         loop.run_forever()
     assert timeouts[-1] is None
-
-
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
-
-
-def find_python(version: str) -> str | None:
-    """Return a working interpreter for ``version``, or None. A shim on the PATH may point to a missing one."""
-    if version == f"{sys.version_info.major}.{sys.version_info.minor}":
-        return sys.executable
-    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
-    candidates = [shutil.which(f"python{version}"), *map(str, sorted(pyenv.glob(f"{version}.*/bin/python")))]
-    for python in filter(None, candidates):
-        if subprocess.run([python, "-c", ""], capture_output=True, timeout=20, check=False).returncode == 0:
-            return python
-    return None
-
-
-@pytest.mark.parametrize("version", PYTHON_VERSIONS)
-def test_loop_works_on_every_supported_python(version: str) -> None:
-    """The virtual loop works under each supported Python version. Versions that are not installed are skipped."""
-    python = find_python(version)
-    if python is None:
-        pytest.skip(f"Python {version} is not installed")
-    root = Path(__file__).resolve().parents[3]
-    completed = subprocess.run(
-        [python, "-c", PROBE_SCRIPT, str(root)], capture_output=True, text=True, timeout=50, check=False
-    )
-    assert completed.returncode == 0, completed.stderr
-    assert completed.stdout.split() == ["3000.0", "5", "VirtualDeadlockError", "VirtualLimitError"]
-
-
-#: Imports the module without running its parent packages, because other interpreters may not have numpy.
-PROBE_SCRIPT = """
-import asyncio, importlib.util, sys, types
-root = sys.argv[1]
-for name in ("gossiper", "gossiper.core", "gossiper.testing"):
-    package = types.ModuleType(name)
-    package.__path__ = [root + "/" + name.replace(".", "/")]
-    sys.modules[name] = package
-from gossiper.testing.virtual_loop import VirtualDeadlockError, VirtualLimitError, run, get_running_virtual_loop
-async def sleep_in_tasks():
-    async with asyncio.TaskGroup() as tasks:
-        for seconds in (1000, 3000, 2000):
-            tasks.create_task(asyncio.sleep(seconds), name=str(seconds))
-    return get_running_virtual_loop().elapsed_seconds
-async def run_in_thread():
-    return await asyncio.to_thread(lambda: 5)
-async def deadlock():
-    await asyncio.Event().wait()
-print(run(sleep_in_tasks()))
-print(run(run_in_thread()))
-for scenario in (deadlock, lambda: asyncio.sleep(5000)):
-    try:
-        run(scenario())
-    except Exception as error:
-        print(type(error).__name__)
-"""

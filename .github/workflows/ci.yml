@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      # The runner comes with MySQL, whose packages conflict with MariaDB's, and `make test` never removes a package.
+      - name: Remove MySQL
+        run: |
+          sudo DEBIAN_FRONTEND=noninteractive apt-get -qq purge '^mysql-(server|client)'
+          sudo rm -rf /var/lib/mysql
+      # This runs `make test`, which installs everything else and uses the runner's browser. It runs as root because
+      # some tests act as a second user, and because Ubuntu does not let other users create network namespaces.
+      - name: Run every check
+        run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=${LD_LIBRARY_PATH:-}" PYTHON=python${{ matrix.python }} .ci/run

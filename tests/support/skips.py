@@ -1,0 +1,37 @@
+"""A pytest plugin that finds the programs which ``make test`` installs, and forbids skipped tests in CI.
+
+If ``TEST_NO_SKIPS`` is set, a test or a module that would be skipped fails instead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from typing import TypeVar
+
+import pytest
+
+from scripts.programs import get_search_path
+
+_Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
+
+os.environ["PATH"] = get_search_path()
+#: Read once, because tests change the environment.
+_ARE_SKIPS_FORBIDDEN = bool(os.environ.get("TEST_NO_SKIPS"))
+
+
+def _fail_if_skipped(report: _Report) -> _Report:
+    if _ARE_SKIPS_FORBIDDEN and report.skipped and isinstance(report.longrepr, tuple):  # An xfail has no tuple.
+        report.outcome = "failed"
+        report.longrepr = f"{report.longrepr[2]} (TEST_NO_SKIPS is set, so this is a failure)"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _fail_if_skipped((yield))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return _fail_if_skipped((yield))
