@@ -12,7 +12,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -30,6 +30,7 @@ from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2
 from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore.errors import NotEnoughReplicasError
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION
 from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server, open_channel
@@ -280,7 +281,23 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 
             for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
                 await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
-        # Three fabricated replicas must not count toward the quorum of a write.
+        # A well-formed message on the peer port can add a replica (see SECURITY.md). Writes then lack a majority.
+        has_new_replica = listener == "peers" and node.membership.placement().replication_factor > 1
+        async with create_client(node) as client:
+            with pytest.raises(NotEnoughReplicasError) if has_new_replica else nullcontext():
+                assert await client.put(b"city", b"Paris") > 0
+    tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
+    assert not failures, (failures[:3], tracebacks[:3])
+    assert not tracebacks
+    if listener == "peers":
+        assert tally["Validate OK"], tally
+        assert tally["Confirm OK"], tally
+    assert sum(count for name, count in tally.items() if name.endswith(" OK")) > INPUT_COUNT / 200, tally
+
+
+async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_path: Path) -> None:
+    async with InProcessNodes(tmp_path) as nodes:
+        node = await nodes.start("1")
         forged_message = gossip_pb2.GossipDigestAck2(sender=gossip_pb2.Sender(cluster_name="test", protocol_version=2))
         forged_message.sender.endpoint = "127.0.0.1:9"
         for port in (10, 11, 12):
@@ -296,10 +313,3 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}
         async with create_client(node) as client:
             assert await client.put(b"city", b"Paris") > 0
-    tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
-    assert not failures, (failures[:3], tracebacks[:3])
-    assert not tracebacks
-    if listener == "peers":
-        assert tally["Validate OK"], tally
-        assert tally["Confirm OK"], tally
-    assert sum(count for name, count in tally.items() if name.endswith(" OK")) > INPUT_COUNT / 200, tally
