@@ -1,73 +1,133 @@
-"""Run the benchmarks in sequence: ``python -m benchmarks [--write] [NAME ...]``.
+"""Run the benchmarks: ``python -m benchmarks [NAME ...]`` or ``python -m benchmarks --write``.
 
-Each benchmark is also a standalone script with ``--help`` and ``--json``. ``--write`` copies the result tables into
-``docs/measured.md``, replacing the text between ``<!-- NAME -->`` and ``<!-- end -->``.
+Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about 50 minutes.
+
+``--write`` runs all benchmarks and regenerates ``docs/measured.md``, its plots and the table in the README. It requires
+a clean checkout and all peers, and waits for an idle machine before each benchmark that measures real time. Results are
+kept in ``build/benchmarks``, so that an interrupted run continues where it stopped, if the commit is the same.
 """
 
 from __future__ import annotations
 
 import argparse
-import re
+import json
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, log_progress
+from benchmarks import report
+from benchmarks.common import ROOT, Json, collect_environment, format_environment, log_progress
 
-#: The benchmarks, in the order of docs/measured.md. A full run takes about 90 minutes on two idle cores.
-NAMES: Final = (
-    "exchange",
-    "tls",
-    "failure_detector",
-    "scrape",
-    "spread",
-    "detection",
-    "cold_start",
-    "large_table",
-    "processes",
-    "tree",
-    "repair",
-    "file_growth",
-    "sharded_repair",
-    "sharded_join",
-    "sharded_balance",
-    "sharded_fill",
-    "tables",
-    "store",
-    "refill",
-    "peers",
-    "convergence",
+#: The benchmarks that report only counts and virtual time. Other load does not affect them, so they run concurrently.
+SIMULATED: Final = ("cold_start", "detection", "spread", "convergence", "sharded_balance")
+#: The benchmarks that depend on real time. They run one after the other.
+TIMED: Final = (
+    *("exchange", "tls", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
+    *("sharded_repair", "sharded_join", "store", "refill", "tables", "processes", "sharded_fill"),
 )
-DOCUMENT: Final = ROOT / "docs" / "measured.md"
+NAMES: Final = SIMULATED + TIMED
+#: The machine counts as idle if its cores are busy for at most this share of a sample.
+BUSY_SHARE_MAX: Final = 0.05
+IDLE_SAMPLE_SECONDS: Final = 2.0
+IDLE_SAMPLES_MAX: Final = 300
 
 
-def replace_section(text: str, name: str, tables: str) -> str:
-    """Return ``text`` with the section of benchmark ``name`` replaced by ``tables``, if it has such a section."""
-    section = re.compile(rf"(<!-- {name} -->\n).*?(\n<!-- end -->)", re.DOTALL)
-    return section.sub(lambda match: f"{match[1]}\n{tables.strip()}\n{match[2]}", text)
+class BenchmarkError(Exception):
+    """Raised when a benchmark has no result that can be published."""
+
+
+def measure_busy_share() -> float:
+    """Return the share of a short sample for which the cores were not idle. Works only on Linux."""
+
+    def read_ticks() -> tuple[int, int]:
+        ticks = [int(field) for field in Path("/proc/stat").read_text().split(maxsplit=9)[1:9]]
+        return sum(ticks), ticks[3]
+
+    total_before, idle_before = read_ticks()
+    time.sleep(IDLE_SAMPLE_SECONDS)
+    total, idle = read_ticks()
+    return 1 - (idle - idle_before) / (total - total_before)
+
+
+def wait_until_idle() -> None:
+    """Return when the machine is idle, or raise :class:`BenchmarkError` after ten minutes."""
+    for sample in range(IDLE_SAMPLES_MAX):
+        if (share := measure_busy_share()) <= BUSY_SHARE_MAX:
+            return
+        if sample % 15 == 1:
+            log_progress(f"waiting for an idle machine: its cores are {share:.0%} busy")
+    raise BenchmarkError("the machine did not become idle; stop the other work and run the command again")
+
+
+def run_benchmark(name: str) -> Json:
+    """Run one benchmark in a new process, print its tables and return its result."""
+    log_progress(f"== {name}")
+    command = [sys.executable, "-m", f"benchmarks.{name}", "--json"]
+    process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    if process.returncode:
+        raise BenchmarkError(f"it exited with status {process.returncode}")
+    result: Json = json.loads(process.stdout)
+    print(f"{result['markdown']}\n\n{format_environment(result['environment'])}\n", flush=True)
+    return result
+
+
+def load_or_measure(name: str, commit: str) -> Json:
+    """Return the complete result of a benchmark at ``commit``, from an earlier run if there is one."""
+    path = ROOT / "build" / "benchmarks" / commit / f"{name}.json"
+    if not path.exists():
+        if name in TIMED:
+            wait_until_idle()
+        result = run_benchmark(name)
+        if result["skipped"]:
+            raise BenchmarkError(f"it skipped {', '.join(result['skipped'])}")
+        if result["environment"]["commit"] != commit:
+            raise BenchmarkError("the checkout was changed during the run")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.with_suffix(".tmp").write_text(json.dumps(result))
+        path.with_suffix(".tmp").replace(path)
+    stored_result: Json = json.loads(path.read_text())
+    return stored_result
 
 
 def main() -> int:
     """Run the selected benchmarks, and return exit status 1 if any of them failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks to run (default: {', '.join(NAMES)})")
-    parser.add_argument("--write", action="store_true", help="write the result tables to docs/measured.md")
+    parser.add_argument("--write", action="store_true", help="run all benchmarks and regenerate the documentation")
     options = parser.parse_args()
     if unknown_names := set(options.names) - set(NAMES):
         parser.error(f"unknown benchmark {', '.join(sorted(unknown_names))}; choose from {', '.join(NAMES)}")
+    commit = collect_environment()["commit"]
+    if options.write and options.names:
+        parser.error("--write runs all benchmarks, so that all published results come from one commit")
+    if options.write and (commit == "unknown" or commit.endswith("-dirty")):
+        parser.error("--write requires a Git checkout without uncommitted changes")
+    results: dict[str, Json] = {}
     failures = []
-    for name in options.names or NAMES:
-        log_progress(f"== {name}")
-        command = [sys.executable, "-m", f"benchmarks.{name}"]
-        process = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
-        print(process.stdout, flush=True)
-        if process.returncode:
-            failures.append(name)
-        elif options.write:
-            DOCUMENT.write_text(replace_section(DOCUMENT.read_text(), name, process.stdout))
+
+    def run(name: str) -> None:
+        try:
+            results[name] = load_or_measure(name, commit) if options.write else run_benchmark(name)
+        except BenchmarkError as error:
+            failures.append(f"{name} failed: {error}")
+            log_progress(failures[-1])
+
+    for group, workers in (SIMULATED, 2), (TIMED, 1):
+        pool = ThreadPoolExecutor(workers)
+        try:
+            list(pool.map(run, [name for name in group if name in (options.names or NAMES)]))
+        finally:
+            pool.shutdown(cancel_futures=True)  # After Ctrl-C, the remaining benchmarks must not start.
     if failures:
-        log_progress(f"failed benchmarks: {', '.join(failures)}")
-    return 1 if failures else 0
+        log_progress("\n".join(["", *failures, *(["Nothing was written."] if options.write else [])]))
+        return 1
+    if options.write:
+        report.RESULTS.write_text(json.dumps({name: results[name] for name in NAMES}, indent=1) + "\n")
+        report.main()
+    return 0
 
 
 if __name__ == "__main__":

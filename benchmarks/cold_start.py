@@ -34,7 +34,7 @@ STEADY_SECONDS: Final = 30
 #: The time between host failures. It lets each detection finish, and puts each at a different phase of a round.
 CRASH_INTERVAL_SECONDS: Final = 6.37
 ROW_TITLES: Final = {
-    "start_seconds": "start until all know all, s",
+    "start_seconds": "start until all views are complete, s",
     "requests_mean": "requests of a member until then: mean",
     "requests_max": "requests of a member until then: max",
     "connections_mean": "peers that a member connected to until then: mean",
@@ -43,10 +43,10 @@ ROW_TITLES: Final = {
     "exchange_bytes": "steady exchange, bytes",
     "bytes_per_second": "bytes per member and second, with heartbeats",
     "requests_per_second": "requests per member and second",
-    "change_median_seconds": "change known by all: median, s",
-    "change_max_seconds": "change known by all: max, s",
-    "dead_host_median_seconds": "dead host known by all: median, s",
-    "dead_host_max_seconds": "dead host known by all: max, s",
+    "change_median_seconds": "change received by all: median, s",
+    "change_max_seconds": "change received by all: max, s",
+    "dead_host_median_seconds": "failed host detected by all: median, s",
+    "dead_host_max_seconds": "failed host detected by all: max, s",
     "healthy_convicted": "healthy members convicted",
 }
 

@@ -18,6 +18,8 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 
 Json = dict[str, Any]
 
+_skipped_peers: set[str] = set()
+
 
 def create_parser(doc: str | None) -> argparse.ArgumentParser:
     """Return an argument parser that uses ``doc`` as its description and has a ``--json`` option."""
@@ -31,11 +33,19 @@ def parse_numbers(text: str) -> list[int]:
     return [int(part) for part in text.split(",")]
 
 
+def report_skip(name: str, reason: object) -> None:
+    """Log that the peer ``name`` is not measured, and name it in the result of this benchmark."""
+    log_progress(f"{name}: skipped, {reason}")
+    _skipped_peers.add(name)
+
+
 def print_result(result: Json, text: str, *, as_json: bool) -> None:
-    """Print the result of a benchmark and a description of the machine that it ran on."""
-    machine = collect_environment()
+    """Print the result of a benchmark, the peers that it skipped, and a description of the machine that it ran on."""
+    machine, skipped = collect_environment(), sorted(_skipped_peers)
+    if skipped:
+        text += f"\n\nSkipped: {', '.join(skipped)}."
     print(
-        json.dumps(result | {"environment": machine}, indent=1)
+        json.dumps(result | {"markdown": text, "skipped": skipped, "environment": machine}, indent=1)
         if as_json
         else f"{text}\n\n{format_environment(machine)}"
     )

@@ -1,4 +1,4 @@
-"""Measure crash detection time and false convictions in a cluster of 1,000 nodes.
+"""Measure crash detection time and false convictions in a simulated cluster.
 
 Usage: ``python -m benchmarks.detection [--nodes N] [--crashes N] [--json]``
 
@@ -8,7 +8,7 @@ during which it neither sends nor receives. The pauses are repeated with 20 % of
 convicted for pausing.
 
 ``Cassandra-style`` uses the same members, but each one decides independently from the heartbeats in digests, with the
-exponential model and a phi threshold of 8. The benchmark takes about 30 minutes with 1,000 nodes.
+exponential model and a phi threshold of 8. With ``--nodes 1000``, the benchmark takes about 30 minutes.
 
 In the second table, a share of 90 hosts fails at the same moment. It shows the slowest of three runs.
 """
@@ -87,8 +87,8 @@ async def measure_correlated(nodes: int, share: float, seed: int) -> tuple[float
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = create_parser(__doc__)
-    parser.add_argument("--nodes", type=int, default=1000, help="cluster size (default: %(default)s)")
-    parser.add_argument("--crashes", type=int, default=50, help="number of nodes to crash (default: %(default)s)")
+    parser.add_argument("--nodes", type=int, default=200, help="cluster size (default: %(default)s)")
+    parser.add_argument("--crashes", type=int, default=20, help="number of nodes to crash (default: %(default)s)")
     options = parser.parse_args()
     logging.disable(logging.WARNING)  # Otherwise every member warns that its clock has jumped.
     results = []
@@ -97,9 +97,15 @@ def main() -> None:
         measurement = run(
             measure(options.nodes, options.crashes, SETTLE_SECONDS[variant], LOSS_RATES[variant], **config)
         )
-        median, p99 = np.quantile(measurement.pop("seconds"), [0.5, 0.99]).round(2).tolist()
-        results.append({"way": variant, "median_seconds": median, "p99_seconds": p99, **measurement})
-    header = [f"{options.nodes:,} nodes", "median, s", "p99, s", "pauses", "healthy nodes convicted"]
+        median, slowest = np.quantile(measurement.pop("seconds"), [0.5, 1.0]).round(2).tolist()
+        results.append({"variant": variant, "median_seconds": median, "max_seconds": slowest, **measurement})
+    header = [
+        f"{options.nodes:,} nodes",
+        "median, s",
+        f"slowest of {options.crashes}, s",
+        "pauses",
+        "healthy nodes convicted",
+    ]
     text = format_table(header, [list(row.values()) for row in results])
     correlated = []
     for share in CORRELATED_SHARES:
@@ -107,7 +113,7 @@ def main() -> None:
         runs = [run(measure_correlated(CORRELATED_NODES, share, seed)) for seed in range(CORRELATED_RUNS)]
         seconds, convicted = zip(*runs, strict=True)
         correlated.append({"lost": f"{share:.0%}", "max_seconds": max(seconds), "healthy_convicted": sum(convicted)})
-    header = [f"share of {CORRELATED_NODES} nodes lost", "all know all, s", "healthy nodes convicted"]
+    header = [f"share of {CORRELATED_NODES} nodes lost", "all losses detected by all, s", "healthy nodes convicted"]
     text += "\n\n" + format_table(header, [list(row.values()) for row in correlated])
     result = {"nodes": options.nodes, "crashes": options.crashes, "detection": results, "correlated": correlated}
     print_result(result, text, as_json=options.json)

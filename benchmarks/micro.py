@@ -46,4 +46,4 @@ def main(file: str, doc: str | None) -> None:
     for case in cases:
         name = case["case"].partition("[")[0].replace("_", " ")
         rows.append([name, *(case.get(key, "") for key in extra_columns), case["microseconds"]])
-    print_result({"cases": cases}, format_table(["", *extra_columns, "CPU, us"], rows), as_json=options.json)
+    print_result({"cases": cases}, format_table(["", *extra_columns, "CPU, μs"], rows), as_json=options.json)

@@ -8,14 +8,14 @@ and wait for each other, so that the start can be reported with and without impo
 
 * ``idle``: After 15 quiet seconds, CPU time, packets and connections are measured for 30 s.
 * ``overload``: Busy loops starve all members of CPU time. Afterward, the benchmark measures the time until the packet
-  rate stays within 25 % of the idle rate. This phase requires ``idle``.
+  rate stays within 25 % of the idle rate. This phase requires ``idle``, and runs only for gossiper without TLS.
 * ``failures``: Some processes are killed, and then some hosts fail: their processes are suspended and their packets are
   dropped. The benchmark measures the time until the last live member detects each failure. The failures are spaced out,
   because all members share the machine's cores, and would otherwise be measured under overload. Finally, the event
   loops of other members are blocked, which must not get them convicted.
-* ``small``: The idle CPU time is measured again in a new cluster of 10 members.
+* ``small``: The idle CPU time is measured again in new clusters of 10 and 30 members.
 
-A healthy member counts as convicted if any member ever reports it down. Each cluster takes about six minutes.
+A healthy member counts as convicted if any member ever reports it down. Each library takes about five minutes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ PHASES: Final = ("idle", "overload", "failures", "small")
 QUIET_SECONDS: Final = 15.0
 #: A multiple of the periods at which an idle member exchanges digests and renews its heartbeat stream.
 IDLE_SECONDS: Final = 30.0
-SMALL_NODES: Final = 10
+SMALL_SIZES: Final = (10, 30)
+#: Small clusters are quiet sooner.
+SMALL_QUIET_SHARE: Final = 1 / 3
 #: After an overload, the packet rate is observed for this long, as a moving average over the window.
 RECOVERY_SECONDS: Final = 60
 RATE_WINDOW_SECONDS: Final = 10
@@ -52,14 +54,14 @@ RATE_TOLERANCE: Final = 1.25
 MEMBERS_PER_FAILURE: Final = 20
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 ROW_TITLES: Final = {
-    "start_seconds": "start until all know all, s",
+    "start_seconds": "start until all views are complete, s",
     "start_after_imports_seconds": "the same after imports, s",
     "kill_seconds": "`kill -9`, detection time: median / max, s",
     "stopped_host_seconds": "stopped host, detection time: median / max, s",
     "blocked": "members with a blocked event loop",
     "healthy_convicted": "healthy members convicted, in all phases",
     "idle_cpu_percent": "CPU of an idle member, %",
-    "small_idle_cpu_percent": f"the same with {SMALL_NODES} members, %",
+    **{f"idle_cpu_percent_{size}": f"the same with {size} members, %" for size in SMALL_SIZES},
     "idle_packets_per_second": "packets of an idle member per second",
     "connections": "open connections of a member: median / max",
     "memory_mb": "memory of a member, MB",
@@ -83,7 +85,7 @@ def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> 
         result.update(values)
 
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
-        certificates = _issue_certificates(Path(directory), max(options.nodes, SMALL_NODES)) if tls else ""
+        certificates = _issue_certificates(Path(directory), max(options.nodes, *SMALL_SIZES)) if tls else ""
         command = _build_command(library, options.block_seconds, certificates)
         logs = options.log_dir or Path(directory)
         with open_cluster(command, options.nodes, logs / name) as cluster:
@@ -91,17 +93,18 @@ def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> 
             if result["start_seconds"] == math.inf:
                 phases.clear()
             if "idle" in phases:
-                record("idle", _measure_idle(cluster))
-                if "overload" in phases and options.starve_seconds:
+                record("idle", _measure_idle(cluster, QUIET_SECONDS))
+                if "overload" in phases and options.starve_seconds and name == "gossiper":
                     record("overload", _measure_overload(cluster, options, result["idle_packets_per_second"]))
             if "failures" in phases:
                 block_seconds = options.block_seconds if is_python else 0.0
                 record("failures", _measure_failures(cluster, block_seconds, options.spacing_seconds))
             record("end", {"healthy_convicted": cluster.count_false_convictions()})
-        if "small" in phases:
-            with open_cluster(command, SMALL_NODES, logs / f"{name}-small") as cluster:
-                cluster.start(has_imports=is_python)
-                record("small", {"small_idle_cpu_percent": _measure_idle(cluster)["idle_cpu_percent"]})
+        for size in SMALL_SIZES if "small" in phases else ():
+            with open_cluster(command, size, logs / f"{name}-{size}") as cluster:
+                if math.inf not in cluster.start(has_imports=is_python):
+                    idle = _measure_idle(cluster, QUIET_SECONDS * SMALL_QUIET_SHARE)
+                    record("small", {f"idle_cpu_percent_{size}": idle["idle_cpu_percent"]})
     return result
 
 
@@ -127,9 +130,9 @@ def _measure_start(cluster: Cluster, *, has_imports: bool) -> Json:
     return result | {"start_after_imports_seconds": join_seconds} if has_imports else result
 
 
-def _measure_idle(cluster: Cluster) -> Json:
+def _measure_idle(cluster: Cluster, quiet_seconds: float) -> Json:
     pids = cluster.pids
-    time.sleep(QUIET_SECONDS)
+    time.sleep(quiet_seconds)
     cpu_seconds, packets = read_cpu_seconds(pids), cluster.count_packets()
     time.sleep(IDLE_SECONDS)
     cpu_seconds, packets = read_cpu_seconds(pids) - cpu_seconds, cluster.count_packets() - packets
@@ -185,10 +188,10 @@ def _measure_failures(cluster: Cluster, block_seconds: float, spacing_seconds: f
 
 
 def measure_import(statement: str) -> Json:
-    """Return the CPU time and memory cost of an import statement in a new process (best of five runs)."""
+    """Return the CPU time and memory cost of an import statement in a new process (the median of five runs)."""
     code = f"import time; {statement}; print(time.process_time(), open('/proc/self/statm').read().split()[1])"
     runs = [subprocess.check_output([sys.executable, "-c", code], text=True).split() for _ in range(5)]
-    seconds, pages = (min(map(float, column)) for column in zip(*runs, strict=True))
+    seconds, pages = (statistics.median(map(float, column)) for column in zip(*runs, strict=True))
     return {"import_cpu_seconds": seconds, "import_mb": pages * PAGE_BYTES / 1e6}
 
 

@@ -3,7 +3,7 @@
 Usage: ``python -m benchmarks.repair [--rows N] [--differences 0,1,100,10000] [--write-rounds N] [--json]``
 
 Two processes with identical LMDB stores communicate over gRPC. Some rows are changed, half of them on each replica, and
-one process runs a repair.
+one process runs a repair. Each case reports the medians of five runs.
 
 ``overhead, bytes`` is all traffic except row keys and values, as counted by the library. ``on the wire`` adds HTTP/2
 framing, and is counted by a relay between the replicas. ``streamed / differing`` should be 1, because each differing
@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import multiprocessing
+import statistics
 import sys
 import tempfile
 import threading
@@ -38,6 +39,7 @@ from benchmarks.relay import Relay
 from benchmarks.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores, version_at, version_time
 
 KINDS: Final = ("missing", "updated")
+RUNS: Final = 5
 WRITES_PER_SECOND: Final = 200
 WRITE_KEY_COUNT: Final = 5_000
 ROWS_PER_WRITE_ROUND: Final = 2_000
@@ -218,6 +220,12 @@ class Cluster:
         self._changed_count += count
 
     async def measure(self, kind: str, differences: int) -> Json:
+        """Return the median cost of several repairs, or the first repair whose result is wrong."""
+        runs = [await self._measure_once(kind, differences) for _ in range(RUNS)]
+        medians = {key: statistics.median(run[key] for run in runs) for key in ("find_bytes", "wire_bytes", "seconds")}
+        return next((run for run in runs if not run["equal"] or run["rows_moved"] != differences), runs[0] | medians)
+
+    async def _measure_once(self, kind: str, differences: int) -> Json:
         """Change ``differences`` rows, run a repair, and compare the stores."""
         await self.change_rows(kind, differences)
         await self._call_both("update_index")

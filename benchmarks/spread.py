@@ -1,10 +1,11 @@
-"""Measure how long a changed value takes to reach every node in a cluster of 1,000.
+"""Measure how long a changed value takes to reach every node in a cluster.
 
 Usage: ``python -m benchmarks.spread [--nodes N] [--changes N] [--json]``
 
 Complete members run in virtual time and take turns changing a value. The benchmark measures the time until the last
 member receives it. ``Cassandra-style`` uses the same members, but spreads changes only through digest exchanges.
-``10% lost`` drops that fraction of all requests. Each result takes a minute or two with 1,000 nodes.
+``10% lost`` drops that fraction of all requests.
+``benchmarks.cold_start`` measures the same with 1,000 members, without the comparison.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ async def measure(nodes: int, changes: int, **config: Any) -> list[list[float]]:
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = create_parser(__doc__)
-    parser.add_argument("--nodes", type=int, default=1000, help="cluster size (default: %(default)s)")
+    parser.add_argument("--nodes", type=int, default=200, help="cluster size (default: %(default)s)")
     parser.add_argument("--changes", type=int, default=30, help="number of changes to publish (default: %(default)s)")
     options = parser.parse_args()
     logging.disable(logging.WARNING)  # Otherwise every member warns that its clock has jumped.
@@ -49,11 +50,14 @@ def main() -> None:
     for variant, config in VARIANTS.items():
         log_progress(f"{options.nodes} nodes, {variant}")
         for loss_rate, seconds in zip(LOSS_RATES, run(measure(options.nodes, options.changes, **config)), strict=True):
-            median, p99 = np.quantile(seconds, [0.5, 0.99]).round(4).tolist()
+            median, slowest = np.quantile(seconds, [0.5, 1.0]).round(4).tolist()
             name = f"{variant}, {loss_rate:.0%} lost" if loss_rate else variant
-            results.append({"way": name, "median_seconds": median, "p99_seconds": p99})
+            results.append({"variant": name, "median_seconds": median, "max_seconds": slowest})
     result = {"nodes": options.nodes, "changes": options.changes, "spread": results}
-    text = format_table([f"{options.nodes:,} nodes", "median, s", "p99, s"], [list(row.values()) for row in results])
+    text = format_table(
+        [f"{options.nodes:,} nodes", "median, s", f"slowest of {options.changes}, s"],
+        [list(row.values()) for row in results],
+    )
     print_result(result, text, as_json=options.json)
 
 

@@ -25,7 +25,15 @@ from typing import Any, Final
 
 import grpc
 
-from benchmarks.common import Json, create_parser, format_table, log_progress, print_result, read_cpu_seconds
+from benchmarks.common import (
+    Json,
+    create_parser,
+    format_table,
+    log_progress,
+    print_result,
+    read_cpu_seconds,
+    report_skip,
+)
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
@@ -155,7 +163,7 @@ def main() -> None:
     program = os.environ.get("ETCD") or shutil.which("etcd")
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, store_cluster(Path(directory)) as kvstore:
         if program is None:
-            log_progress("etcd was not found, so only kvstore is measured; install etcd or set ETCD to its path")
+            report_skip("etcd", "it is not installed; install it, or set ETCD to its path")
             results = measure([kvstore], clients=options.clients, seconds=options.seconds)
         else:
             with etcd_cluster(program, Path(directory)) as etcd:
@@ -174,6 +182,9 @@ def main() -> None:
     text = format_table(
         ["operation", "clients", "system", "per second", "median, ms", "server CPU per request, ms"], rows
     )
+    version = program and subprocess.check_output([program, "--version"], text=True).splitlines()[0].split()[-1]
+    if version:
+        text += f"\n\nThe version of etcd is {version}."
     print_result({"results": results}, text, as_json=options.json)
 
 

@@ -32,19 +32,21 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, Json, create_parser, format_table, log_progress, print_result
+from benchmarks.common import ROOT, Json, create_parser, format_table, log_progress, print_result, report_skip
 from benchmarks.relay import Relay
 
 sys.path.append(str(ROOT / "tests" / "support"))
 from sql_servers import SqlServer, run_sql, running_mariadb, running_postgresql
 
 BUILD: Final = ROOT / "build" / "peers" / "tables"
-#: The package and the executable of each tool that is compared. The apsw package ships SQLite's executables.
+#: The package, the executable and the database of each other tool. The apsw package ships SQLite's executables.
 PEERS: Final = {
-    "reladiff": ("reladiff[postgresql,mysql]==0.6.0", "bin/reladiff"),
-    "sqlite3_rsync": ("apsw", "lib/python*/site-packages/apsw/sqlite_extra_binaries/sqlite3_rsync"),
+    "reladiff": ("reladiff[postgresql,mysql]==0.6.0", "bin/reladiff", "postgresql"),
+    "sqlite3_rsync": ("apsw", "lib/python*/site-packages/apsw/sqlite_extra_binaries/sqlite3_rsync", "sqlite"),
 }
-PEER_SECONDS_MAX: Final = 60
+PEER_SECONDS_MAX: Final = 120
+#: The other tools run only in cases with at most this share of differing rows, which is what they are designed for.
+PEER_DIFFERING_SHARE_MAX: Final = 0.01
 _TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 #: The query that generates the row ids in each database. The resulting rows are about 120 bytes each.
 _ID_QUERIES: Final = {
@@ -63,6 +65,7 @@ _VALUE_EXPRESSIONS: Final = {
     "mariadb": ("concat(md5(n), md5(n + 1))", "timestamp '2026-01-01 00:00:00' + interval n second"),
     "sqlite": ("printf('%064d', n * 7919 % 1000003)", "datetime(1767225600 + n, 'unixepoch')"),
 }
+_CASE_COUNTS: Final = {"postgresql": 4, "mariadb": 2, "sqlite": 2}
 _COLUMNS: Final = ("name", "amount", "updated")
 
 
@@ -226,7 +229,7 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
             labels = {"databases": kind, "case": case, "differing": differing_count}
             log_progress(f"  {compare_metrics}")
             results.append(labels | {"command": "antientropy compare", **compare_metrics})
-            for peer in peers:
+            for peer in peers if differing_count <= rows * PEER_DIFFERING_SHARE_MAX else ():
                 results += [labels | {"command": peer, **entry} for entry in await _measure_peer(peer, databases, urls)]
             if differing_count:
                 repair = [*base_command, "repair", *urls, "--table=orders", "--lag=0", "--source=A", "--apply"]
@@ -246,7 +249,7 @@ async def _measure_peer(peer: str, databases: DatabasePair, urls: Sequence[str])
     """Return the metrics of another tool, or an empty list if it does not support this kind of database."""
     program = next(BUILD.glob(PEERS[peer][1]))
     command: list[str | Path]
-    if (peer == "sqlite3_rsync") != (databases.kind == "sqlite"):
+    if databases.kind != PEERS[peer][2]:
         return []
     if peer == "sqlite3_rsync":
         first, second = (Path(url.removeprefix("sqlite:///")) for url in databases.urls)
@@ -267,7 +270,7 @@ async def _measure_peer(peer: str, databases: DatabasePair, urls: Sequence[str])
 def install_peers() -> list[str]:
     """Install the tools to compare with if necessary, and return the names of those that are available."""
     names = []
-    for peer, (package, program) in PEERS.items():
+    for peer, (package, program, _) in PEERS.items():
         try:
             if not BUILD.exists():
                 venv.create(BUILD, with_pip=True)
@@ -276,7 +279,7 @@ def install_peers() -> list[str]:
             next(BUILD.glob(program)).chmod(0o755)
             names.append(peer)
         except (OSError, StopIteration, subprocess.CalledProcessError) as error:
-            log_progress(f"{peer}: skipped, {error!r}")
+            report_skip(peer, repr(error))
     return names
 
 
@@ -300,14 +303,20 @@ def main() -> int:
     parser = create_parser(__doc__)
     parser.add_argument("--rows", type=int, default=2_000_000, help="rows per table (default: %(default)s)")
     parser.add_argument("--databases", default=",".join(_ID_QUERIES), metavar="NAME,...", help="databases to test")
-    parser.add_argument("--cases", type=int, default=4, metavar="N", help="run only the first N cases (default: 4)")
+    parser.add_argument(
+        "--cases", type=int, metavar="N", help="run the first N of 4 cases (default: 4 for PostgreSQL, else 2)"
+    )
     parser.add_argument("--without-peers", action="store_true", help="skip reladiff and sqlite3_rsync")
     options = parser.parse_args()
     kinds = options.databases.split(",")
     if unknown := set(kinds) - set(_ID_QUERIES):
         parser.error(f"unknown database {', '.join(sorted(unknown))}; choose from {', '.join(_ID_QUERIES)}")
     peers = [] if options.without_peers else install_peers()
-    results = [entry for kind in kinds for entry in asyncio.run(measure(kind, options.rows, peers, options.cases))]
+    results = [
+        entry
+        for kind in kinds
+        for entry in asyncio.run(measure(kind, options.rows, peers, options.cases or _CASE_COUNTS[kind]))
+    ]
     result = {"rows": options.rows, "cases": results}
     print_result(result, format_result(result), as_json=options.json)
     return 0

@@ -55,8 +55,8 @@ def main() -> None:
     rows += [[f"join, {kind}", cost["bytes"], cost["microseconds"]] for kind, cost in joins.items()]
     rows += [[f"{name} one state", per_state["bytes"], per_state[name]] for name in ("sign", "check")]
     text = (
-        format_table(["", "bytes", "CPU, us"], rows)
-        + f"\n\nWith TLS an exchange takes {ratio['cpu']:.2f} times the CPU"
+        format_table(["", "bytes", "CPU, μs"], rows)
+        + f"\n\nWith TLS, an exchange takes {ratio['cpu']:.2f} times the CPU time (the median of alternating turns)."
     )
     print_result({"exchange": exchanges, "ratio": ratio, "join": joins, "state": per_state}, text, as_json=options.json)
 

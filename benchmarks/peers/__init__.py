@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.common import ROOT, Json, log_progress
+from benchmarks.common import ROOT, Json, report_skip
 
 BUILD: Final = ROOT / "build" / "peers"
 TIMEOUT_SECONDS: Final = 1800
@@ -111,7 +111,7 @@ def skip_if_unavailable(peer: Peer) -> Iterator[None]:
     try:
         yield
     except PeerUnavailableError as error:
-        log_progress(f"{peer.title}: skipped, {error}")
+        report_skip(peer.title, error)
 
 
 #: Installs kinship for ``python/member.py``. It has no run command, since ``benchmarks.processes`` starts members.

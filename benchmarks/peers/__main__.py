@@ -2,11 +2,11 @@
 
 Usage: ``python -m benchmarks.peers [--endpoints 10,100,1000] [--rows N] [--json]``
 
-The first table shows one complete exchange between the same two nodes (see ``benchmarks/states.py``): the size of all
+Two tables show one complete exchange between the same two nodes (see ``benchmarks/states.py``): the size of all
 messages without transport overhead, and the CPU time of both nodes. Cassandra and chitchat exchange digests, as
 gossiper does. memberlist sends its full state, but only every few minutes.
 
-The second table shows the bytes needed to find the differing rows in the same data set. Cassandra sends a complete
+The third table shows the bytes needed to find the differing rows in the same data set. Cassandra sends a complete
 Merkle tree however many rows differ. ``benchmarks/peers/__init__.py`` lists the required tools.
 """
 
@@ -14,7 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import statistics
 import tempfile
+from collections import defaultdict
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -31,26 +34,30 @@ from benchmarks.states import build_snapshot
 _FULL_RANGE: Final = TokenRange.full()
 
 
-def measure_exchanges(endpoints: list[int], directory: Path) -> list[Json]:
-    """Measure one complete exchange for each library and cluster size."""
-    results = [
-        {"peer": "gossiper", "endpoints": case["endpoints"], "bytes": case["bytes"], "cpu_us": case["microseconds"]}
-        for case in micro.run("exchange", "-k", "compact")
-        if case["endpoints"] in endpoints
-    ]
+def measure_exchanges(endpoints: list[int], directory: Path, rounds: int = 1) -> list[Json]:
+    """Return the median cost of one exchange for each library and cluster size. The libraries take turns."""
     for size in endpoints:
         (directory / f"{size}.json").write_text(json.dumps(build_snapshot(size)))
+    peers = []
     for peer in (CASSANDRA, CHITCHAT, MEMBERLIST):
         with skip_if_unavailable(peer):
-            log_progress(f"{peer.title}: one exchange")
             peer.build()
-            for size in endpoints:
-                output = peer.run(directory / f"{size}.json")
-                forms = {"": output} if "bytes" in output else output
-                for form, cost in forms.items():
-                    title = f"{peer.title} ({form})" if form else peer.title
-                    results.append({"peer": title, "endpoints": size} | cost)
-    return results
+            peers.append(peer)
+    costs: dict[tuple[str, int], list[Json]] = defaultdict(list)
+    for _ in range(rounds):
+        for case in micro.run("exchange", "-k", "compact"):
+            if case["endpoints"] in endpoints:
+                costs["gossiper", case["endpoints"]].append({"bytes": case["bytes"], "cpu_us": case["microseconds"]})
+        for peer, size in product(peers, endpoints):
+            log_progress(f"{peer.title}: one exchange with {size:,} endpoints")
+            output = peer.run(directory / f"{size}.json")
+            forms = {"": output} if "bytes" in output else output
+            for form, cost in forms.items():
+                costs[f"{peer.title} ({form})" if len(forms) > 1 else peer.title, size].append(cost)
+    return [
+        {"peer": title, "endpoints": size} | {key: statistics.median(run[key] for run in runs) for key in runs[0]}
+        for (title, size), runs in costs.items()
+    ]
 
 
 def measure_differences(rows: int, counts: list[int], directory: Path) -> list[Json]:
@@ -91,23 +98,25 @@ def _replace_rows(columns: NDArray[np.uint64], rows: list[Row]) -> NDArray[np.ui
 
 
 def format_result(result: Json) -> str:
-    """Return the table of exchange costs and the table of reconciliation costs."""
-    sizes = list(dict.fromkeys(entry["endpoints"] for entry in result["exchanges"]))
-    exchange_cells: dict[str, list[object]] = {}
-    for entry in result["exchanges"]:
-        exchange_cells.setdefault(entry["peer"], []).extend([entry["bytes"], entry["cpu_us"]])
-    counts = list(dict.fromkeys(entry["differences"] for entry in result["differences"]))
-    difference_cells: dict[str, list[object]] = {}
-    for entry in result["differences"]:
-        difference_cells.setdefault(entry["peer"], []).append(entry["bytes"])
-    header = ["one exchange", *(f"{size:,} endpoints, {unit}" for size in sizes for unit in ("bytes", "CPU us"))]
-    tables = [format_table(header, [[peer, *cells] for peer, cells in exchange_cells.items()])]
+    """Return the tables of exchange bytes, exchange CPU time and reconciliation bytes."""
+    return "\n\n".join(
+        (
+            _pivot(result["exchanges"], "bytes of one exchange", "endpoints", "bytes"),
+            _pivot(result["exchanges"], "CPU time of one exchange, μs", "endpoints", "cpu_us"),
+            _pivot(result["differences"], f"bytes to find updates in {result['rows']:,} rows", "differences", "bytes"),
+        )
+    )
+
+
+def _pivot(entries: list[Json], title: str, column_key: str, value_key: str) -> str:
+    """Return a table with a row for each peer and a column for each value of ``column_key``."""
+    columns, peers = (list(dict.fromkeys(entry[key] for entry in entries)) for key in (column_key, "peer"))
+    cells = {(entry["peer"], entry[column_key]): entry[value_key] for entry in entries}
     header = [
-        f"bytes to find differences in {result['rows']:,} rows",
-        *(f"{count:,} updated" for count in counts),
+        title,
+        *(f"{column:,} {column_key.removesuffix('s') if column == 1 else column_key}" for column in columns),
     ]
-    tables.append(format_table(header, [[peer, *cells] for peer, cells in difference_cells.items()]))
-    return "\n\n".join(tables)
+    return format_table(header, [[peer, *(cells.get((peer, column), "-") for column in columns)] for peer in peers])
 
 
 def main() -> None:
@@ -120,15 +129,16 @@ def main() -> None:
     parser.add_argument(
         "--differences",
         type=parse_numbers,
-        default=[0, 1, 100, 10_000],
+        default=[0, 1, 10, 100, 1000, 10_000],
         metavar="N,...",
         help="numbers of differing rows",
     )
+    parser.add_argument("--rounds", type=int, default=3, help="turns of each library (default: %(default)s)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
         result = {
             "rows": options.rows,
-            "exchanges": measure_exchanges(options.endpoints, Path(directory)),
+            "exchanges": measure_exchanges(options.endpoints, Path(directory), options.rounds),
             "differences": measure_differences(options.rows, options.differences, Path(directory)),
         }
     print_result(result, format_result(result), as_json=options.json)

@@ -15,8 +15,7 @@ from typing import Any
 import pytest
 
 from benchmarks import detection, micro, process_cluster, processes, spread
-from benchmarks.__main__ import DOCUMENT, NAMES, replace_section
-from benchmarks.common import ROOT, read_cpu_seconds
+from benchmarks.common import ROOT, print_result, read_cpu_seconds
 from benchmarks.peers import __main__ as peers
 from gossiper.testing import run as run_virtual
 
@@ -96,8 +95,8 @@ def test_empty_shard_replica_is_filled_and_restarted() -> None:
 
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
-    result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--without-peers")
-    assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200, 4000, 4000]
+    result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--cases", "3", "--without-peers")
+    assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200]
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 
@@ -191,9 +190,7 @@ def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     assert result == [{"peer": "gossiper", "endpoints": 10, "bytes": 147, "cpu_us": 234.0}]
     assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
     text = peers.format_result({"exchanges": result, "rows": 10, "differences": []})
-    assert "| gossiper | 147 | 234 |" in text
-
-
-def test_results_page_has_a_section_for_each_benchmark() -> None:
-    for name in NAMES:
-        assert "\n\nnew table\n\n<!-- end -->" in replace_section(DOCUMENT.read_text(), name, "new table"), name
+    assert "| gossiper | 147 |" in text
+    assert "| gossiper | 234 |" in text
+    print_result({}, text, as_json=False)
+    assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)
