@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from compact_pairs import build_first_syn, get_roster, make_pair, make_state, push_states, run_exchange
+from pages import find_code_blocks, read_page
 
 from gossiper import limits
 from gossiper.core.messages import GossipDigestAck, GossipDigestSyn
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "digests.md").read_text()
+DOCUMENT = read_page("digests.md")
 
 
 def parse_table(header: str) -> list[list[str]]:
@@ -31,14 +31,14 @@ def test_example_matches_the_encoded_messages() -> None:
     assert result.kind == "compact"
     assert result.forms == ["sync", "ackc", "ack2"]
     example = DOCUMENT.partition("## An example")[2].partition("\n## ")[0]
-    blocks = re.findall(r"(?s)```\n(.*?)```", example)
+    blocks = find_code_blocks("digests.md", "text")
     for message, block in zip(result.messages[:2], blocks, strict=True):
         hex_matches = [re.match(r"\s*((?:[0-9a-f]{2} )*[0-9a-f]{2})(?=\s{3,}|$)", line) for line in block.splitlines()]
         assert all(hex_matches), block
         assert bytes.fromhex("".join(found[1] for found in hex_matches if found)) == codec.encode(message)
-    sizes = re.search(r"The SYN has (\d+) bytes \(plainly it would have (\d+)\)", example)
+    sizes = re.search(r"The Syn takes (\d+) bytes, compared with (\d+)", example)
     assert sizes is not None
-    ack = re.search(r"The ACK has (\d+):", example)
+    ack = re.search(r"The Ack takes (\d+) bytes", example)
     assert ack is not None
     plain = build_first_syn(initiator, plain=True)
     assert [int(sizes[1]), int(ack[1])] == result.sizes[:2]
@@ -51,12 +51,12 @@ def test_example_matches_the_encoded_messages() -> None:
 
 def test_every_compact_field_is_documented() -> None:
     documented_fields = {
-        name for row in parse_table("field | what it says | why") for name in re.findall(r"`(\w+)`", row[0])
+        name for row in parse_table("Field | Content | Purpose") for name in re.findall(r"`(\w+)`", row[0])
     }
     compact = {field.name for field in gossip_pb2.CompactDigests.DESCRIPTOR.fields}
     assert documented_fields == compact | {"as_of_ms", "digests"}
     ack_fields = {field.name for field in gossip_pb2.CompactAnswer.DESCRIPTOR.fields}
-    assert {name for name in ack_fields if f"`{name}`" not in DOCUMENT} == set()
+    assert {name for row in parse_table("Field | Content") for name in re.findall(r"`(\w+)`", row[0])} == ack_fields
 
 
 @pytest.mark.parametrize("form", ["compact", "plain"])
