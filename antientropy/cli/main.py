@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -84,6 +84,7 @@ def compare_tables(
     tables: Sequence[NameSpec],
     schema: NameSpec | None,
     exclude_tables: Sequence[str],
+    table_map: Mapping[str, str],
     where: str | None,
     allow: Sequence[str],
     lag_seconds: float,
@@ -97,14 +98,16 @@ def compare_tables(
     Only read privileges are required, and a hot standby works too. Each table is scanned once, and the segments that
     differ are read a second time. About 70 bytes are transferred per differing row.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
-    check_table_options(tables, schema)
+    check_table_options(tables, schema, table_map)
     if rows_max is None and output == "text":
         rows_max = DEFAULT_ROWS_SHOWN
     write = write_text if output == "text" else WRITER_FACTORIES[output]()
     failure_count, has_differences = 0, False
     with open_databases((url_a, url_b), allow=allow) as connections:
         options = create_column_options(**column_options)
-        requests = plan_tables(connections, options, tables, schema=schema, exclude_tables=exclude_tables)
+        requests = plan_tables(
+            connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
+        )
         for request in requests:
             try:
                 with show_progress(partial("comparing {}".format, request.label)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import click
@@ -50,12 +50,12 @@ def _parse_column_lists(_context: click.Context, _parameter: click.Parameter, te
     return names
 
 
-def _parse_column_map(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> dict[str, str]:
+def _parse_name_map(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> dict[str, str]:
     mapping: dict[str, str] = {}
     for text in (part for item in texts for part in _split_unquoted(item, ",")):
         names = parse_name(text)
         if isinstance(names, str) or _unquote(names[0]) in mapping:
-            raise click.BadParameter(f"expected NAME_IN_A=NAME_IN_B once per column, got {text!r}")
+            raise click.BadParameter(f"expected NAME_IN_A=NAME_IN_B once per name, got {text!r}")
         mapping[_unquote(names[0])] = _unquote(names[1])
     return mapping
 
@@ -79,7 +79,7 @@ def _add_options(command: F, *options: Callable[[F], F]) -> F:
 
 
 def table_options(command: F) -> F:
-    """Add the parameters ``tables``, ``schema`` and ``exclude_tables`` to a command."""
+    """Add the parameters ``tables``, ``schema``, ``exclude_tables`` and ``table_map`` to a command."""
     return _add_options(
         command,
         click.option(
@@ -99,11 +99,21 @@ def table_options(command: F) -> F:
         click.option(
             "--exclude-table", "exclude_tables", multiple=True, metavar="NAME", help="Skip this table. Can be repeated."
         ),
+        click.option(
+            "--map-table",
+            "table_map",
+            multiple=True,
+            callback=_parse_name_map,
+            metavar="NAME=NAME",
+            help="Match a table of A with a table of B, and still use all other tables. Can be repeated.",
+        ),
     )
 
 
-def check_table_options(tables: Sequence[NameSpec], schema: NameSpec | None) -> None:
-    """Raise ``click.UsageError`` if both ``--table`` and ``--schema`` were given."""
+def check_table_options(tables: Sequence[NameSpec], schema: NameSpec | None, table_map: Mapping[str, str]) -> None:
+    """Raise ``click.UsageError`` if ``--table`` was combined with ``--schema`` or ``--map-table``."""
+    if tables and table_map:
+        raise click.UsageError("--map-table cannot be combined with --table; use --table NAME_IN_A=NAME_IN_B instead")
     if tables and schema:
         names = (name if isinstance(name, str) else name[0] for name in (schema, tables[0]))
         raise click.UsageError(
@@ -127,7 +137,7 @@ def selection_options(command: F) -> F:
             "--map-column",
             "column_map",
             multiple=True,
-            callback=_parse_column_map,
+            callback=_parse_name_map,
             metavar="NAME=NAME",
             help="Match a column of A with a column of B. Can be repeated.",
         ),
@@ -139,7 +149,7 @@ def selection_options(command: F) -> F:
             multiple=True,
             type=click.Choice([risk.value for risk in Risk]),
             metavar="RISK",
-            help=f"Accept a risk that a message names: {', '.join(Risk)}. Can be repeated.",
+            help=f"Accept a risk named in an error: {', '.join(Risk)}. Can be repeated.",
         ),
         click.option(
             "--lag",

@@ -69,7 +69,7 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
     Use --source or --newest to choose how conflicts are resolved. A row is written only if it has not changed since it
     was compared, and it is read back and verified before it is committed.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
-    check_table_options(options["tables"], options["schema"])
+    check_table_options(options["tables"], options["schema"], options["table_map"])
     source, newest = options["source"], options["newest"]
     if (source is None) == (newest is None):
         raise click.UsageError("Specify exactly one of --source A, --source B and --newest COLUMN.")
@@ -112,7 +112,8 @@ def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
                 escape_controls(line[:_SQL_PREVIEW_WIDTH].rstrip("\n")) + "..." * (len(line) > _SQL_PREVIEW_WIDTH)
             )
         if hidden_count := sum(1 for _ in statements):
-            click.echo(f"... and {hidden_count:,} more lines; use --sql FILE to write all of them", err=True)
+            lines = "line" if hidden_count == 1 else "lines"
+            click.echo(f"... and {hidden_count:,} more {lines}; use --sql FILE to write all of them", err=True)
 
 
 def _print_results(results: Sequence[TableRepair], output: str, *, applied: bool) -> None:

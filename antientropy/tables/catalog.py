@@ -73,23 +73,28 @@ def plan_tables(
     *,
     schema: NameSpec | None = None,
     exclude_tables: Collection[str] = (),
+    table_map: Mapping[str, str] | None = None,
 ) -> list[TableRequest]:
     """Return a request for each of ``tables``, or for each table of ``schema`` if ``tables`` is empty.
 
     Raises:
-        TablesError: There are no tables, or an excluded table or a column option matches nothing.
+        TablesError: There are no tables, or an excluded or mapped table or a column option matches nothing.
         TypeError: A single string was given instead of a list of names.
-        ValueError: Both ``tables`` and ``schema`` were given.
+        ValueError: ``tables`` was combined with ``schema`` or ``table_map``.
     """
     for argument, value in (("tables", tables), ("exclude_tables", exclude_tables)):
         if isinstance(value, str):
             raise TypeError(f"{argument} must be a list of table names, got the string {value!r}")
     if tables and schema:
         raise ValueError("tables and schema cannot be combined; qualify each table with its schema instead")
+    if tables and table_map:
+        raise ValueError("tables and table_map cannot be combined; list a renamed table as a pair of names instead")
     if tables:
         requests = [TableRequest(_split(spec)[0], _split(spec), options) for spec in dict.fromkeys(tables)]
     else:
-        requests = _list_schema(connections, (None, None) if schema is None else _split(schema), options)
+        requests = _list_schema(
+            connections, (None, None) if schema is None else _split(schema), table_map or {}, options
+        )
     for name in exclude_tables:
         labels = {
             spelling: request.label for request in requests for spelling in (request.label, *_list_names(request))
@@ -111,7 +116,7 @@ def _list_names(request: TableRequest) -> list[str]:
 
 
 def _list_schema(
-    connections: DatabasePair, schemas: Sequence[str | None], options: ColumnOptions
+    connections: DatabasePair, schemas: Sequence[str | None], table_map: Mapping[str, str], options: ColumnOptions
 ) -> list[TableRequest]:
     databases = connections.databases
     tables = [
@@ -123,13 +128,13 @@ def _list_schema(
             f"no tables found in {f'schema {schemas[0]} of ' if schemas[0] else ''}{databases[0].display_name}"
         )
     requests = []
-    for names in match_names(list(tables[0]), list(tables[1]), {}):
+    for names in match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables)):
         found = tuple(tables[side][name] for side, name in enumerate(names) if name is not None)
         label, problem = str(found[0]) if schemas[0] else found[0].name, None
         if None in names:
             problem = (
                 f"the table does not exist in {databases[names.index(None)].display_name}; name its counterpart with"
-                " --table A=B, or skip it with --exclude-table"
+                " --map-table A=B, or skip it with --exclude-table"
             )
         requests.append(TableRequest(label, found, options, problem))
     requests.sort(key=lambda request: request.label)
@@ -141,6 +146,23 @@ def _list_schema(
             )
             requests.append(TableRequest(f"hidden tables in {label}", (), options, problem))
     return requests
+
+
+def _resolve_table_map(table_map: Mapping[str, str], tables: Sequence[Collection[str]]) -> dict[str, str]:
+    """Return ``table_map`` with each name spelled as it is in ``tables``, which lists the tables of A and of B.
+
+    Raises:
+        TablesError: A table does not exist, or is mapped twice.
+    """
+    resolved: tuple[list[str], list[str]] = ([], [])
+    for pair in table_map.items():
+        for side, name in enumerate(pair):
+            if (match := find_name(name, tables[side])) is None:
+                raise TablesError(f"cannot map the table {name}, because it is not among the tables of {'AB'[side]}")
+            if match in resolved[side]:
+                raise TablesError(f"the table {match} of {'AB'[side]} is mapped twice")
+            resolved[side].append(match)
+    return dict(zip(*resolved, strict=True))
 
 
 def _scope_options(

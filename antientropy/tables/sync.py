@@ -48,7 +48,7 @@ class TableRepair:
         unrepaired_rows: Up to 20 of the rows that could not be repaired, with the reasons.
         writing_seconds: The time spent reading and writing the repaired rows, excluding the comparisons.
         notes: The triggers that do not fire, the sequences that are or are not advanced, and the accepted risks.
-        error: The reason why the repair of this table ended early, or None. The counts say what was written before.
+        error: The reason why the repair of this table ended early, or None. The counts cover the earlier writes.
         unconfirmed: The number of further rows that may have been written, because a commit was interrupted.
     """
 
@@ -65,7 +65,7 @@ class TableRepair:
 
     @property
     def completed(self) -> bool:
-        """Whether the two tables are now equal."""
+        """True if the two tables are now equal."""
         return not self.remaining and self.error is None
 
 
@@ -169,6 +169,7 @@ def repair_schema(
     tables: Sequence[NameSpec] = (),
     schema: NameSpec | None = None,
     exclude_tables: Collection[str] = (),
+    table_map: Mapping[str, str] | None = None,
     source: Literal["A", "B"] | None = None,
     newest: str | None = None,
     deleted: str | None = None,
@@ -193,6 +194,7 @@ def repair_schema(
         tables: The tables, each named as for :func:`repair`. Defaults to all tables of ``schema``.
         schema: The schema, or a pair of its names in A and B. Defaults to each connection's default schema.
         exclude_tables: The tables to leave out.
+        table_map: The name in B of each table of A that was renamed. It cannot be combined with ``tables``.
         source: The authoritative database, as for :func:`repair`.
         newest: The column that holds each row's modification time in every table.
         deleted: The column that marks deleted rows in every table.
@@ -214,7 +216,7 @@ def repair_schema(
         ValueError: Both or neither of ``source`` and ``newest`` were given, or another argument is invalid.
         TypeError: A list of names was given as a single string.
         DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
-        TablesError: There are no tables, or an excluded table or column does not exist.
+        TablesError: There are no tables, or an excluded or mapped table or column does not exist.
 
     Example:
         >>> import sqlite3
@@ -235,6 +237,7 @@ def repair_schema(
         tables=tables,
         schema=schema,
         exclude_tables=exclude_tables,
+        table_map=table_map,
         source=source,
         newest=newest,
         deleted=deleted,
@@ -249,7 +252,9 @@ def repair_schema(
 
 
 repair_async = make_async(repair)
+"""The coroutine version of :func:`repair`. It takes the same arguments, and runs in a worker thread."""
 repair_schema_async = make_async(repair_schema)
+"""The coroutine version of :func:`repair_schema`. It takes the same arguments, and runs in a worker thread."""
 
 
 class RepairRun:
@@ -274,6 +279,7 @@ class RepairRun:
         tables: Sequence[NameSpec],
         schema: NameSpec | None = None,
         exclude_tables: Collection[str] = (),
+        table_map: Mapping[str, str] | None = None,
         source: str | None,
         newest: str | None,
         deleted: str | None,
@@ -297,7 +303,9 @@ class RepairRun:
         sides = [side for side in (0, 1) if side != policy.source]
         try:
             with open_databases(urls, allow=allow, writable=sides if self._apply else ()) as connections:
-                for request in plan_tables(connections, options, tables, schema=schema, exclude_tables=exclude_tables):
+                for request in plan_tables(
+                    connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
+                ):
                     if request.options.columns:
                         columns = [*request.options.columns, *filter(None, (newest, deleted))]
                         request = replace(request, options=replace(request.options, columns=columns))  # noqa: PLW2901

@@ -44,7 +44,7 @@ def test_renamed_tables_and_columns_are_repaired(new_database: NewDatabase, caps
         'create table "order details" (id int primary key, tel int)',
     )
     assert main(["compare", a, b]) == 4
-    assert "--table A=B" in capsys.readouterr().err
+    assert "--map-table A=B" in capsys.readouterr().err
     options = ["--table", "client=customers", "--table", "Order Details", "--map-column", "tel=phone", "--lag", "0"]
     assert main(["repair", a, b, *options, "--exclude-columns", "client.secret", "--source", "A", "--apply"]) == 0
     assert run_sql(b, "select * from customers") == [("555", 1)]
@@ -219,3 +219,25 @@ def test_referenced_value_that_moves_to_another_row_is_noted(new_database: NewDa
     b = new_database("sqlite", *schema, "insert into t values (2, 'x'), (1, 'y')", "insert into c values (2)")
     (note,) = repair(a, b, table="t", key=["email"], **APPLY).notes
     assert "rows in c" in note
+
+
+def test_mapped_table_is_repaired_together_with_all_others(
+    new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
+) -> None:
+    schema = "create table {0} (id int primary key)", "create table orders (id int primary key, c int references {0})"
+    rows = "insert into Client values (7)", "insert into orders values (1, 7)"
+    a = new_database("sqlite", *(statement.format("Client") for statement in schema), *rows)
+    b = new_database("sqlite", *(statement.format("people") for statement in schema))
+    results = repair_schema(a, b, table_map={"client": "People"}, source="A", apply=True, lag_seconds=0)
+    assert [(result.table, result.inserted) for result in results] == [("Client", 1), ("orders", 1)]
+    assert main(["compare", a, b, "--map-table", "Client=people"]) == 0
+    for options, status, word in (
+        (["--map-table", "typo=people"], 1, "typo"),
+        (["--map-table", "Client=typo"], 1, "typo"),
+        (["--map-table", "Client=people,orders=people"], 1, "twice"),
+        (["--map-table", "Client=people", "--table", "orders"], 2, "combined"),
+    ):
+        assert main(["compare", a, b, *options]) == status
+        assert word in capsys.readouterr().err
+    with pytest.raises(ValueError, match="combined"):
+        repair_schema(a, b, tables=["orders"], table_map={"Client": "people"}, source="A")
