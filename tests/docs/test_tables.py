@@ -1,36 +1,108 @@
-"""Tests that run the commands and the program in docs/tables.md, and compare the output with its screenshot."""
+"""Runs the commands and programs in docs/tables.md and docs/mysql-to-postgresql.md, and compares their output."""
 
 from __future__ import annotations
 
+import itertools
 import re
-import sys
-import xml.etree.ElementTree as ET
+import runpy
+import tomllib
 from pathlib import Path
 
 import pytest
+from pages import ROOT, assert_output_matches, find_code_blocks, read_page
+from shell_sessions import Shell, check_page
+from sql_servers import SqlServer, find_program, run_sql
 
-from scripts.picture import DOCS, run
+from antientropy.cli.main import main
+from antientropy.tables import compare, repair_schema
+
+MIGRATION = "mysql-to-postgresql.md"
+#: For each row of the guide's table of types, a MySQL literal and the PostgreSQL literal that must equal it.
+EQUAL_LITERALS = {
+    "tinyint(1)": ("1", "true"),
+    "int": ("2026", "2026"),
+    "decimal(10,2)": ("12.50", "12.5"),
+    "float": ("0.5", "0.5"),
+    "datetime": ("'2026-03-01 09:00:00'", "'2026-03-01 09:00:00+00'"),
+    "date": ("'2026-03-01'", "'2026-03-01'"),
+    "varchar(20)": ("'a'", "'a'"),
+    "json": ("""'{"a": 1.0, "b": 2}'""", """'{"b":2,"a":1}'"""),
+    "set('a','b')": ("'a,b'", "'{a,b}'"),
+    "char(36)": ("'6F9619FF-8B86-4D01-B42D-00CF4FC964FF'", "'6f9619ff-8b86-4d01-b42d-00cf4fc964ff'"),
+    "blob": ("x'00ff'", r"'\x00ff'"),
+}
 
 
-@pytest.mark.process
-def test_tutorial_repairs_the_table(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    command = tmp_path / "antientropy"  # A wrapper that skips the wait for lagging replicas.
-    command.write_text(f'#!/bin/sh\nverb=$1\nshift\nexec {sys.executable} -m antientropy $verb --lag 0 "$@"\n')
-    command.chmod(0o755)
-    monkeypatch.setenv("PYTHONPATH", str(DOCS.parent))
-    outputs = [output for line, output in run(tmp_path) if line.startswith("antientropy")]
-    assert "orders: 3 rows in A, 2 in B; 1 changed, 1 only in A" in outputs[0]
-    assert "nothing was changed; with --apply: 1 inserted, 1 updated" in outputs[1]
-    assert outputs[2:] == ["orders: equal now: 1 inserted, 1 updated, 0 deleted\n", "orders: 3 rows, equal\n"]
+def run_without_lag(arguments: list[str]) -> int:
+    return main([*arguments, "--lag", "0"])
 
-    picture = "".join("".join(ET.fromstring((DOCS / "tables.svg").read_text()).itertext()).split())
-    for output in (outputs[0], *outputs[2:]):
-        for line in re.sub(r"\x1b\[\d*m", "", output).splitlines():
-            assert "".join(line.split()) in picture, "tables.svg is stale: run `python -m scripts.picture`"
 
-    (program,) = re.findall(r"```python\n(.*?)```", (DOCS / "tables.md").read_text(), re.DOTALL)
+@pytest.fixture(autouse=True)
+def enter_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "120")
+
+
+def test_tables_guide_shows_real_output(capsys: pytest.CaptureFixture[str]) -> None:
+    check_page("tables.md", Shell({"antientropy": run_without_lag}).run)
+    runpy.run_path("examples/two_tables.py")
+    (program,), (output,) = find_code_blocks("tables.md"), find_code_blocks("tables.md", "text")
     exec(program, {})
-    assert capsys.readouterr().out == "True 0 []\n"
+    assert_output_matches(output, capsys.readouterr().out, exact=True)
+
+
+def test_migration_guide_shows_real_output(mariadb: SqlServer, postgresql: SqlServer) -> None:
+    """The commands reach the test servers through Unix sockets, but as the guide's user and with its privileges."""
+    mysql_socket, postgresql_socket = f"unix_socket={mariadb.socket}", f"host={postgresql.directory}"
+    replacements = {
+        "sudo mysql": f"{find_program('mysql')} --no-defaults --user=root --socket={mariadb.socket}",
+        'psql "$B"': 'psql -X "$B"',
+        "sudo -u postgres psql": f"psql -X -U postgres -h {postgresql.directory}",
+        "=my.cnf'": f"=my.cnf&{mysql_socket}'",
+        "/practice_shop'": f"/practice_shop?{postgresql_socket}'",
+    }
+    shell = Shell({"antientropy": run_without_lag}, replacements)
+    Path("sequences.sql").write_text(find_code_blocks(MIGRATION, "sql")[0])
+
+    def run(command: str) -> str:
+        if command.startswith("psql"):  # The script must find a sequence that is behind.
+            run_sql(shell.variables["B"], "select setval('orders_id_seq', 1)")
+        return shell.run(command).replace(f"?{mysql_socket}", "").replace(f"?{postgresql_socket}", "")
+
+    check_page(MIGRATION, run)
+
+
+def test_every_documented_pair_of_types_compares_equal(mariadb: SqlServer, postgresql: SqlServer) -> None:
+    section = read_page(MIGRATION).partition("## How types are compared")[2]
+    columns = []
+    for cells in re.findall(r"(?m)^\| (`.*?) \| (`.*?) \|", section):
+        first, second = (re.findall(r"`(.*?)`", cell) for cell in cells)
+        columns += [(types, EQUAL_LITERALS[first[0]]) for types in itertools.product(first, second)]
+    assert {literals for _, literals in columns} == set(EQUAL_LITERALS.values())
+    a, b = (
+        server.new_database(
+            "set time_zone = '+00:00'" if server is mariadb else "set timezone = 'UTC'",
+            f"create table t ({', '.join(f'c{index} {types[side]}' for index, (types, _) in enumerate(columns))})",
+            f"insert into t values ({', '.join(literals[side] for _, literals in columns)})",
+        )
+        for side, server in enumerate((mariadb, postgresql))
+    )
+    result = compare(a, b, table="t", lag_seconds=0)
+    assert (result.first_count, result.equal) == (1, True), result.rows
+
+
+def test_view_preserves_a_time_zone_conversion(mariadb: SqlServer, postgresql: SqlServer) -> None:
+    table = "create table orders (id int primary key, customer_id int, status text, total int, placed_at {})"
+    row = "insert into orders values (1, 1, 'paid', 3, '2026-03-01 10:00:00')"
+    a = mariadb.new_database(table.format("datetime"), row, find_code_blocks(MIGRATION, "sql")[1])
+    b = postgresql.new_database(table.format("timestamptz"))
+    repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", apply=True, lag_seconds=0)
+    assert run_sql(b, "select placed_at = '2026-03-01 10:00:00+01' from orders") == [(True,)]
+
+
+@pytest.mark.parametrize("page", ["tables.md", MIGRATION])
+def test_install_command_names_existing_extras(page: str) -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    (names,) = re.findall(r"pip install '\.\[(.*)\]'", read_page(page))
+    assert set(names.split(",")) <= set(extras)
