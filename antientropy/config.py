@@ -74,7 +74,7 @@ class RepairConfig:
         repair_seconds_max: The timeout for an entire repair. A repair that exceeds it fails.
         tls: The directory that contains this node's certificate, or None to use plaintext.
         tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.
-        tls_roles: The roles of certificates whose URIs another tool chose, as ``URI=CLUSTER/ROLE`` entries.
+        tls_roles: The roles of certificates that were issued by another tool, as ``URI=CLUSTER/ROLE`` entries.
 
     Raises:
         ConfigError: One or more settings are invalid. The error lists all of them.

@@ -51,7 +51,7 @@ class RepairOptions:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether these options prevent the repair from counting toward tombstone purging."""
+        """True if these options prevent the repair from counting toward tombstone purging."""
         return self.force or self.mode is not RepairMode.REPAIR
 
 
@@ -75,7 +75,7 @@ class RepairState(Enum):
 
     @property
     def is_final(self) -> bool:
-        """Whether a repair in this state has finished."""
+        """True if a repair in this state has finished."""
         return self in (RepairState.COMPLETED, RepairState.PARTIAL, RepairState.FAILED, RepairState.CANCELLED)
 
 
@@ -163,7 +163,7 @@ class RepairUpdate:
         skipped: The replicas that may still be out of sync, as a mapping from endpoint to reason. Only the last update
             of a partial or failed repair has these.
         trace: Whether the message is trace output (see ``RepairOptions.trace``).
-        faults: Everything that may have left replicas out of sync. Only the last update has this and the following.
+        faults: Everything that may have left replicas out of sync. Only the last update lists faults.
         unheld_ranges: The requested tokens that were not repaired because this node is not one of their replicas.
         notes: Human-readable limitations of the result that are not faults.
     """
@@ -183,7 +183,7 @@ class RepairUpdate:
 
     @property
     def is_last(self) -> bool:
-        """Whether this is the final update of the repair."""
+        """True if this is the final update of the repair."""
         return self.state.is_final
 
 

@@ -89,7 +89,7 @@ class RepairScheduler:
 
     @property
     def is_running(self) -> bool:
-        """Whether the scheduler has been started and not yet stopped."""
+        """True if the scheduler has been started and not yet stopped."""
         return self._task is not None
 
     async def start(self) -> None:

@@ -127,7 +127,7 @@ class GossipConfig:
         web_hosts: The host names under which the status page and the metrics may be requested, such as the name of a
             reverse proxy. ``*.example.com`` covers a domain. Other names are rejected to prevent DNS rebinding, except
             for IP addresses, ``localhost`` and the hosts that the node listens on and advertises. Default: none.
-        tls_roles: The roles of certificates whose URIs another tool chose, as entries such as
+        tls_roles: The roles of certificates that were issued by another tool, as entries such as
             ``spiffe://cluster.local/ns/shop/sa/web=shop/node``. If it is set, a URI that is not listed has no role.
             Default: the URIs have the form ``spiffe://CLUSTER/ROLE/NAME``.
         random_seed: A seed that makes peer selection reproducible in tests. Default: none.
@@ -305,7 +305,7 @@ class GossipConfig:
 
     @property
     def is_tls_optional(self) -> bool:
-        """Whether the node has a certificate, but also accepts plaintext connections."""
+        """True if the node has a certificate, but also accepts plaintext connections."""
         return self.tls is not None and self.tls_optional
 
     @property

@@ -63,7 +63,7 @@ class ReplicaNode:
         listen_admin: The ``host:port`` for ``nodetool``, or None for no listener. A bare port number selects a local
             socket that only the current user can open.
         listen_web: The ``host:port`` of the status page and the metrics, or None for no listener.
-        application: The hooks through which the application takes part in leaving, draining and removals.
+        application: The application's hooks for leaving, draining and removing nodes.
         on_joined: A coroutine function that runs once the gossiper has started, and before repair and the listeners
             start. It can prepare the store with what it learns from the gossiper. If it raises, the start fails.
         on_malformed: A function that receives the method name of each request to ``listen_admin`` that is malformed.

@@ -19,7 +19,7 @@ class Strategy(Enum):
 
 
 class RepairMode(Enum):
-    """Determines what a repair does with the differing rows that it finds."""
+    """The action that a repair takes on the differing rows that it finds."""
 
     REPAIR = "repair"
     """Stream each winning row to every replica that lacks it."""

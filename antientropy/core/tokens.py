@@ -63,7 +63,7 @@ class TokenRange:
 
     @property
     def is_full(self) -> bool:
-        """Whether the range contains every token."""
+        """True if the range contains every token."""
         return self.first == 0 and self.last == TOKEN_MAX
 
     def contains(self, token: int) -> bool:

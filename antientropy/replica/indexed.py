@@ -343,7 +343,7 @@ class Replica:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the index has been built."""
+        """True if the index has been built."""
         return self._index is not None
 
     def open_in_background(self) -> Future[None]:

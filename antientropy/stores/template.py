@@ -141,7 +141,7 @@ class BaseRowStore(ABC, Generic[Transaction, Reader]):
     """A :class:`~antientropy.RowStore` that leaves only the storage of rows to its subclass.
 
     A subclass implements ``_begin_write``, ``_open_reader``, :meth:`read_metadata` and three counters. It reports
-    failures of its storage as :class:`~antientropy.StoreError`. The guide "Write your own store" has a complete one.
+    failures of its storage as :class:`~antientropy.StoreError`. See ``docs/stores.md`` for an example.
 
     Args:
         value_bytes_max: The size of the largest value that the store accepts, from 0 to 3 MiB. Larger rows that are

@@ -133,7 +133,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     "--tls-roles",
     multiple=True,
     metavar="URI=CLUSTER/ROLE,...",
-    help="Roles of SPIFFE ids that another tool chose. Ids that are not listed get no role.",
+    help="Roles for SPIFFE ids issued by another tool. Ids that are not listed get no role.",
 )
 @click.option(
     "--web",

@@ -82,7 +82,7 @@ class EndpointView:
 
     @property
     def serving(self) -> bool:
-        """Whether the endpoint reports that it can serve requests. True if it has not reported its health."""
+        """True if the endpoint reports that it can serve requests, or has not reported its health."""
         return (self.get(ApplicationState.HEALTH) or "serving").partition(",")[0] == "serving"
 
     @property
@@ -92,7 +92,7 @@ class EndpointView:
 
     @property
     def alive(self) -> bool:
-        """Whether the endpoint is considered alive, which includes being suspected."""
+        """True if the endpoint is considered alive, which includes being suspected."""
         return self.liveness in {Liveness.ALIVE, Liveness.SUSPECT}
 
 
@@ -167,7 +167,7 @@ class EndpointSuspected:
 
 @dataclass(frozen=True, slots=True)
 class EndpointTrusted:
-    """A suspected endpoint sent a newer heartbeat and is no longer suspected.
+    """A suspected endpoint responded and is no longer suspected.
 
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.

@@ -503,7 +503,7 @@ class Opinion:
 
     @property
     def answered(self) -> bool:
-        """Whether the peer responded to the query in time."""
+        """True if the peer responded to the query in time."""
         return self.liveness is not None
 
 

@@ -128,7 +128,7 @@ class GossiperBase:
 
     @property
     def has_run_before(self) -> bool:
-        """Whether the data directory or a peer remembers an earlier run of this node's host id."""
+        """True if the data directory or a peer remembers an earlier run of this node's host id."""
         return self._runner.startup_result.has_run_before
 
     @property
@@ -299,7 +299,7 @@ class GossiperBase:
             role: The name of the role, at most 64 bytes.
 
         Returns:
-            The leader with its fencing token, or None if nobody has claimed the role or gossip is disabled.
+            The leader with its fencing token, or None if no member has claimed the role or gossip is disabled.
 
         Raises:
             TypeError: ``role`` is not a string.
@@ -430,7 +430,7 @@ class GossiperBase:
         """Change the lifecycle status of this node, for example from BOOT to NORMAL.
 
         Args:
-            status: The new status. ``application_states.TRANSITIONS`` lists the allowed transitions.
+            status: The new status. ``docs/how-it-works.md`` lists the allowed transitions.
 
         Raises:
             LifecycleError: The transition from the current status is not allowed.
@@ -504,7 +504,7 @@ class GossiperBase:
 
         Args:
             host_id: The host id of the dead node, or a unique prefix of it.
-            order: An authorization for this removal, signed by an operator with ``peerkit.tls.orders.sign_order``.
+            order: An authorization for this removal, signed by an operator, as ``nodetool removenode`` creates it.
                 Required with TLS. It must name what :meth:`find_removal_target` returns.
 
         Returns:

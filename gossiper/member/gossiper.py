@@ -278,7 +278,7 @@ class AsyncGossiper(GossiperBase):
 
         This makes the member a candidate for the role, and may be called before the start. The job runs in a task on
         the event loop on which the gossiper was started. Periods are aligned to the Unix epoch, and a new leader runs
-        the job at once unless it knows that a predecessor finished it in the current period. A run can be repeated
+        the job immediately unless it knows that a predecessor finished it in the current period. A run can be repeated
         after a crash, and missed periods are not made up for. An exception is logged, and counts as a run.
 
         Args:
@@ -360,7 +360,7 @@ class AsyncGossiper(GossiperBase):
         """Publish values of this node, which every member reads in its ``metadata``.
 
         Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
-        that the gossiper does not manage, such as ``TOKENS``. See ``application_states.MANAGED_KEYS``.
+        that the gossiper does not manage, such as ``TOKENS``.
 
         The update is atomic: peers see either all of the values or none of them. After 15 calls in one gossip interval,
         further calls wait for the next interval and are merged.
@@ -748,7 +748,7 @@ class Gossiper(GossiperBase):
         """Run ``function(token)`` once per period, on the one member that leads ``role``.
 
         This makes the member a candidate for the role, and may be called before the start. The job runs in a thread of
-        its own. Periods are aligned to the Unix epoch, and a new leader runs the job at once unless it knows that a
+        its own. Periods are aligned to the Unix epoch, and a new leader runs the job immediately unless it knows that a
         predecessor finished it in the current period. A run can be repeated after a crash, and missed periods are not
         made up for. An exception is logged, and counts as a run.
 

@@ -63,7 +63,7 @@ class Tenure:
 
     @property
     def is_active(self) -> bool:
-        """Whether this member still leads, as far as it knows. Only the store can be certain."""
+        """True if this member still leads, as far as it knows. Only the store can be certain."""
         return self._is_active
 
     def sleep(self, seconds: float) -> bool:

@@ -60,7 +60,7 @@ class StartupResult:
     previous_values: Mapping[str, str]
     """The values that the node published during its previous run, as remembered by its peers."""
     has_run_before: bool
-    """Whether the data directory or a peer remembers an earlier run of this host id."""
+    """True if the data directory or a peer remembers an earlier run of this host id."""
 
 
 class Startup:

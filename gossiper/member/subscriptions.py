@@ -109,7 +109,7 @@ class _Queue(Generic[T]):
 
     @property
     def is_closed(self) -> bool:
-        """Whether the iterator accepts no further items."""
+        """True if the iterator accepts no further items."""
         return self._closed
 
     def close(self) -> None:

@@ -289,6 +289,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
     ) -> None:
         super().__init__(seed, interval_seconds, cluster_name, config)
         self.network = self._network
+        """The :class:`MemoryNetwork` that connects the nodes."""
         self.clocks: dict[str, VirtualClock] = {}
         """The virtual clocks by endpoint, which persist across restarts. Nodes with a custom clock are not included."""
         self._clock_functions: dict[str, Clock] = {}

@@ -121,7 +121,7 @@ class KeyValueClient:
             is unresponsive for this long plus 10 seconds.
         tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
             connection is not encrypted.
-        tls_roles: The roles of SPIFFE ids that another tool chose, as ``URI=CLUSTER/ROLE`` entries. They must include
+        tls_roles: The roles of SPIFFE ids issued by another tool, as ``URI=CLUSTER/ROLE`` entries. They must include
             the ids of this client and of the nodes.
 
     Raises:
@@ -283,7 +283,7 @@ class AsyncKeyValueClient:
             is unresponsive for this long plus 10 seconds.
         tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
             connection is not encrypted.
-        tls_roles: The roles of SPIFFE ids that another tool chose, as ``URI=CLUSTER/ROLE`` entries. They must include
+        tls_roles: The roles of SPIFFE ids issued by another tool, as ``URI=CLUSTER/ROLE`` entries. They must include
             the ids of this client and of the nodes.
 
     Raises:

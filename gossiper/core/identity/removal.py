@@ -42,6 +42,7 @@ class RemovalTarget(NamedTuple):
     host_id: str
     """The full host id, or an empty string if this node knows none for the endpoint."""
     endpoint: str
+    """The ``host:port`` of the member."""
     generation: int
     """The member's last known generation. For an unknown endpoint, it is just below the current time."""
     replaces: str
