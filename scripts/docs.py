@@ -6,6 +6,7 @@ that a page links to gets a page that shows its contents. A broken link fails th
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 import shutil
@@ -13,7 +14,8 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
+from enum import Enum
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -41,11 +43,78 @@ SETTINGS: Final = {
     "configuration file (`data_dir`).",
     "antientropy.RepairConfig": "Set these in Python. `kvstore` chooses its own values.",
 }
-#: The modules that each page of the API reference covers.
+#: The pages of the API reference. Each has the name of its module, and lists the most-used names first, by topic.
+#: Exported names that are not listed follow in alphabetical order, and exceptions come last.
 API_PAGES: Final = {
-    "gossiper": ["gossiper", "gossiper.testing"],
-    "antientropy": ["antientropy.tables", "antientropy", "antientropy.testing"],
-    "kvstore": ["gossiper_tools.kvstore"],
+    "gossiper": {
+        "Joining a cluster": "Gossiper AsyncGossiper GossipConfig",
+        "Members": "EndpointView Owner Liveness Status ApplicationState",
+        "Leadership": "Leader Tenure LeaderChanged",
+        "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
+        "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
+        "LocalStopped",
+        "Broadcasts and queries": "UserEvent Query QueryAnswer Answers",
+    },
+    "gossiper.testing": {
+        "Test clusters": "BlockingCluster MemoryCluster",
+        "Network faults": "MemoryNetwork Fault FaultKind Crossing MemoryTransport",
+        "Virtual time": "run RunVirtual VirtualClock VirtualRunner VirtualEventLoop",
+    },
+    "antientropy.tables": {
+        "Functions": "compare repair repair_schema compare_async repair_async repair_schema_async",
+        "Results": "Comparison RowDifference TableRepair UnrepairedRow",
+    },
+    "antientropy": {
+        "Nodes": "ShardedNode ReplicaNode HandoffStatus",
+        "Rows and stores": "Row LmdbRowStore MemoryRowStore TokenRange token_of partition_of",
+        "Repair": "RepairService RepairOptions RepairConfig RepairUpdate RepairState RepairStatistics RepairMode "
+        "RepairScheduler SchedulerSettings FixedMembership Membership ReplicatedRange",
+        "Custom stores": "BaseRowStore BaseRowReader StoreTransaction RowHeader RowStore RowReader",
+        "Networking": "new_server listen Channels RepairAdmin",
+    },
+    "antientropy.testing": {"Store tests": "StoreContract"},
+    "gossiper_tools.kvstore": {
+        "Clients": "KeyValueClient AsyncKeyValueClient KeyValue Mutation Consistency",
+        "Embedding a node": "KvStoreNode KvStoreConfig NodeAddresses",
+    },
+}
+_GOSSIPER_METHODS: Final = (
+    "start stop members member is_alive publish watch events on_event owner owners leader run_periodically "
+    "run_while_leader report_higher_token set_health broadcast query answer wait_settled leave drain"
+)
+_STORE_METHODS: Final = "get get_many apply scan close"
+_CLUSTER_METHODS: Final = "start_node converged wait_until stop kill restart partition heal"
+#: The methods that a class lists first. Its other methods follow in the order of the source.
+LEADING_METHODS: Final = {
+    "Gossiper": _GOSSIPER_METHODS,
+    "AsyncGossiper": _GOSSIPER_METHODS,
+    "BlockingCluster": _CLUSTER_METHODS,
+    "MemoryCluster": _CLUSTER_METHODS,
+    "LmdbRowStore": _STORE_METHODS,
+    "MemoryRowStore": _STORE_METHODS,
+    "ShardedNode": "start stop wait_ready write_replicas read_replicas apply get",
+    "RepairService": "register start stop repair",
+    "KeyValueClient": "get put delete",
+    "AsyncKeyValueClient": "get put delete",
+}
+#: A pattern for the members of each public class that only other parts of this project use. The reference omits them.
+INTERNAL_MEMBERS: Final = {
+    "Gossiper": "get_removal_order|evidence_ages",
+    "AsyncGossiper": "get_removal_order|evidence_ages",
+    "GossipConfig": "is_tls_optional|interval_ms|release|exchange_timeout_seconds",
+    "Answers": "put|end|close|batch|is_closed",
+    "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
+    "MemoryTransport": "start|send|watch|send_heartbeat|disconnect|stop",
+    "VirtualEventLoop": "advance_time|create_task|shutdown_default_executor",
+    "Channels": "enforce_revocations",
+    "HashTree": "node_hashes|counts|edges|copy_range|trim",
+    "RepairAdmin": r"[A-Z]\w+",
+    "RepairMetrics": "increment|set|add_source|record_repair",
+    "RepairScheduler": "annotate",
+    "ShardedNode": "is_member_alive|roster",
+    "StoreContract": r"test_\w+",
+    "KvStoreNode": "handle_command|check_leave|check_remove|list_absent_members|remove_absent_member|stop_serving",
+    "KvStoreError": "status|exit_status",
 }
 #: A section of a Google-style docstring: its title, and its indented body, which may contain blank lines.
 SECTION: Final = re.compile(r"(?m)^([A-Z][\w ]+):\n((?:\n* {4}.*(?:\n|\Z))+)")
@@ -63,6 +132,8 @@ def get_site_path(path: Path) -> Path:
     relative_path = path.relative_to(ROOT)
     if relative_path.parts == ("README.md",):
         return PAGES / "index.md"
+    if relative_path.parts == ("docs", "README.md"):
+        return PAGES / "contents.md"
     if relative_path.parts[0] == "docs":
         relative_path = Path(*relative_path.parts[1:])
     elif len(relative_path.parts) == 1:
@@ -130,7 +201,7 @@ def render_prose(text: str) -> str:
     """Convert reStructuredText roles and literals to Markdown, and doctest examples to code blocks."""
     parts = DOCTEST.split(text)
     parts[::2] = [
-        re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", part).replace("``", "`").replace("::\n", ":\n")
+        re.sub(r":\w+:`(?:~(?:[\w.]+\.)?)?([\w.]+)`", r"`\1`", part).replace("``", "`").replace("::\n", ":\n")
         for part in parts[::2]
     ]
     parts[1::2] = [f"\n```pycon\n{example}\n```\n" for example in parts[1::2]]
@@ -162,55 +233,84 @@ def render_docstring(item: Any, defaults: Mapping[str, str] | None = None) -> st
     return render_prose(SECTION.sub(render_section, item.docstring.value)) if item.docstring else ""
 
 
+def list_members(item: Any) -> list[Any]:
+    """Return the public attributes and methods of a class, with the most-used methods first."""
+    leading = LEADING_METHODS.get(item.name, "").split()
+    internal = re.compile(rf"_\w*|{INTERNAL_MEMBERS.get(item.name, '')}")
+    members = []
+    for name in dict.fromkeys([*leading, *item.all_members]):
+        member = item.all_members[name]
+        member = member.final_target if member.is_alias else member
+        if member.is_attribute and (wrapped := re.fullmatch(r"_make_blocking\((\w+)\.\w+\)", str(member.value))):
+            member = copy.copy(item.module[wrapped[1]].all_members[name])
+            member.labels = member.labels - {"async"}
+        if not internal.fullmatch(name):
+            members.append(member)
+    return members
+
+
+def find_defaults(item: Any) -> dict[str, str]:
+    """Return the values of the attributes of an enum, or the simple defaults of any other class."""
+    value = getattr(import_module(item.module.path), item.name)
+    values = {field.name: field.default for field in fields(value)} if is_dataclass(value) else vars(value)
+    if issubclass(value, Enum):
+        return {member.name: repr(member.value) for member in value}
+    return {
+        name: f"{type(default).__name__}.{default.name}" if isinstance(default, Enum) else repr(default)
+        for name, default in values.items()
+        if isinstance(default, str | bytes | int | float | tuple | Enum | None)
+    }
+
+
+def render_attributes(item: Any, defaults: Mapping[str, str]) -> Iterator[str]:
+    """Yield a table of the documented attributes of a class, or of all members of an enum."""
+    is_enum = any("Enum" in str(base) for base in item.bases)
+    if rows := [member for member in list_members(item) if member.is_attribute and (member.docstring or is_enum)]:
+        yield f"| {'Member' if is_enum else 'Attribute'} | Description |\n|---|---|"
+        for row in rows:
+            text = render_docstring(row).replace("**Raises**\n\n-", "Raises")
+            if row.name in defaults:
+                text += f" {'Value' if is_enum else 'Default'}: `{defaults[row.name]}`."
+            yield f"| `{row.name}` | " + " ".join(text.split()).replace("|", "\\|") + " |"
+        yield ""
+
+
 def render_api(item: Any) -> Iterator[str]:
-    """Yield the Markdown reference of a function, or of a class and its public members."""
-    name = item.name
-    yield f"### {name}\n"
+    """Yield the Markdown reference of a constant, a function, or a class and its public members."""
+    yield f"### {item.name}\n"
     if item.is_function:
-        yield f"```python\n{format_signature(item)}\n```\n"
+        yield format_signature(item)
+    elif item.is_attribute and not item.docstring:
+        yield f"```python\n{textwrap.fill(f'{item.name} = {item.value}', 88, subsequent_indent='    ')}\n```\n"
     if not item.is_class:
         yield render_docstring(item) + "\n"
         return
-    members = [member.final_target if member.is_alias else member for member in item.all_members.values()]
-    public_members = [member for member in members if not member.name.startswith("_")]
-    attributes = [member for member in public_members if member.is_attribute]
-    # Only a value in the class body is a default. A value assigned in __init__ is usually just the argument.
-    defaults = {
-        attribute.name: str(attribute.value)
-        for attribute in attributes
-        if attribute.value and "class-attribute" in attribute.labels and not str(attribute.value).startswith("field(")
-    }
+    defaults = find_defaults(item)
+    if "Args:\n" in item.docstring.value and "dataclass" not in item.labels and "__init__" in item.members:
+        yield format_signature(item.members["__init__"]).replace("def __init__", item.name).replace(" -> None\n", "\n")
     yield render_docstring(item, defaults) + "\n"
-    sections = SECTION.findall(item.docstring.value if item.docstring else "")
-    listed_names = {entry[0] for title, body in sections if title in LIST_SECTIONS for entry in parse_entries(body)}
-    if rows := [attribute for attribute in attributes if attribute.docstring or attribute.name not in listed_names]:
-        yield "| attribute | description |\n|---|---|"
-        for attribute in rows:
-            label = "Value" if any("Enum" in str(base) for base in item.bases) else "Default"
-            default = f" {label}: `{defaults[attribute.name]}`." if attribute.name in defaults else ""
-            description = " ".join((render_docstring(attribute) + default).split()).replace("|", "\\|")
-            yield f"| `{attribute.name}` | {description} |"
-        yield ""
-    for method in public_members:
+    yield from render_attributes(item, defaults)
+    for method in list_members(item):
         if method.is_function:
-            yield f"#### {name}.{method.name}\n\n```python\n{format_signature(method)}\n```\n"
+            yield f"#### {item.name}.{method.name} {{ data-toc-label='{method.name}' }}\n"
+            yield format_signature(method)
             yield render_docstring(method) + "\n"
 
 
 def format_signature(function: Any) -> str:
-    """Return the signature of a function, on one line if it fits and otherwise with one argument per line."""
-    line = f"{'async ' if 'async' in function.labels else ''}def {function.signature()}"
-    if len(line) <= 88:
-        return line
-    before, _, rest = line.partition("(")
-    arguments, _, after = rest.rpartition(") ->")
-    return f"{before}(\n    " + re.sub(r", (?=[*/]|\w+(?:[:,=]|$))", ",\n    ", arguments) + f",\n) ->{after}"
+    """Return a code block with the signature of a function, with one argument per line if it is long."""
+    text = f"{'async ' if 'async' in function.labels else ''}def {function.signature()}"
+    if len(text) > 88:
+        before, _, rest = text.partition("(")
+        arguments, _, after = rest.rpartition(") ->")
+        text = f"{before}(\n    " + re.sub(r", (?=[*/]|\w+(?:[:,=]|$))", ",\n    ", arguments) + f",\n) ->{after}"
+    return f"```python\n{text}\n```\n"
 
 
 def write_commands(folder: Path) -> None:
     """Write the reference page that contains the help text of every command."""
-    lines = ["# Commands\n"]
-    for tool in (kvstore, nodetool, gossiper, antientropy):
+    lines = ["# Commands\n", "This page contains the `--help` text of every command.\n"]
+    for tool in (nodetool, antientropy, gossiper, kvstore):
         lines += render_help(tool, click.Context(tool, info_name=tool.name))
     (folder / "commands.md").write_text("\n".join(lines))
 
@@ -223,7 +323,7 @@ def write_settings(folder: Path, find: Callable[[str], Any]) -> None:
         if path != "gossiper_tools.kvstore.KvStoreConfig":
             lines += [line for line in render_api(find(path)) if not line.startswith("###")]
             continue
-        lines += ["| setting | default | description |", "|---|---|---|"]
+        lines += ["| Setting | Default | Description |", "|---|---|---|"]
         for field in fields(KvStoreConfig):
             default = "" if field.default in (MISSING, None, ()) else f"`{field.default}`"
             lines.append(f"| `{field.name}` | {default} | {field.metadata['help']} |")
@@ -231,17 +331,21 @@ def write_settings(folder: Path, find: Callable[[str], Any]) -> None:
 
 
 def write_api_pages(folder: Path, find: Callable[[str], Any]) -> None:
-    """Write the API reference of each package, with its exceptions last."""
-    for package, modules in API_PAGES.items():
-        lines = [f"# Python: {package}\n"]
-        for module in modules:
-            lines.append(f"## {module}\n\n`from {module} import ...`\n")
-            for name in sorted(import_module(module).__all__, key=lambda name: (name.endswith("Error"), name)):
+    """Write the API reference of each public module."""
+    for module, topics in API_PAGES.items():
+        sections = {title: names.split() for title, names in topics.items()}
+        remaining = sorted(set(import_module(module).__all__).difference(*sections.values()))
+        sections["Other names"] = [name for name in remaining if not name.endswith("Error")]
+        sections["Exceptions"] = [name for name in remaining if name.endswith("Error")]
+        lines = [f"# {module}\n", f"Import the names on this page from `{module}`.\n"]
+        for title, names in sections.items():
+            lines += [f"## {title}\n"] if names else []
+            for name in names:
                 if f"{module}.{name}" in SETTINGS:
-                    lines.append(f"### {name}\n\nSee [settings](settings.md#{name.lower()}).\n")
+                    lines.append(f"### {name}\n\nSee [Settings](settings.md#{name.lower()}).\n")
                 else:
                     lines += render_api(find(f"{module}.{name}"))
-        (folder / f"{package}.md").write_text("\n".join(lines) + "\n")
+        (folder / f"{module.replace('.', '-')}.md").write_text("\n".join(lines) + "\n")
 
 
 def write_reference() -> None:

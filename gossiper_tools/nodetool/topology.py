@@ -177,8 +177,8 @@ def decommission(
 def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) -> None:
     """Wait until the node holds only the partitions it owns.
 
-    A node of a sharded cluster drops a partition by itself, as soon as all of its owners have the rows. This command
-    waits for that, and shows what the node is waiting for.
+    A node of a sharded cluster drops a partition automatically, as soon as all of its owners have the rows. This
+    command waits for that, and shows what the node is waiting for.
     """
     with connect(options) as node:
         continuation = "the node continues the cleanup by itself"

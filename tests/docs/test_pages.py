@@ -1,4 +1,4 @@
-"""Tests that apply to all documentation pages: the site builds, and the documented commands are valid."""
+"""Tests that apply to all documentation pages: the site builds, and its links and commands are valid."""
 
 from __future__ import annotations
 
@@ -6,22 +6,75 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from contextlib import suppress
+from pathlib import Path
 
 import click
 import pytest
 from browser import CHROMIUM, open_in_browser
-from pages import ROOT, read_page
+from pages import ROOT
 from playwright.sync_api import expect
 
 from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import nodetool
+from scripts import docs
 
+ALL_PAGES = sorted(str(path.relative_to(ROOT)) for folder in (ROOT, ROOT / "docs") for path in folder.glob("*.md"))
 #: The pages to check. The changelog is excluded because it also mentions removed features.
-PAGES = sorted({path.name for folder in (ROOT, ROOT / "docs") for path in folder.glob("*.md")} - {"CHANGELOG.md"})
+PAGES = [name for name in ALL_PAGES if name != "CHANGELOG.md"]
 PROGRAMS = {"antientropy": antientropy, "gossiper": gossiper, "kvstore": kvstore, "nodetool": nodetool}
+
+
+def read_prose(path: Path) -> str:
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"(?ms)^ *```.*?^ *```", "", path.read_text())
+
+
+def find_anchors(path: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a page."""
+    headings = re.findall(r"(?m)^#+ (.*)", read_prose(path))
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("name", ALL_PAGES)
+def test_relative_links_resolve(name: str) -> None:
+    page, broken = ROOT / name, []
+    for link in re.findall(r"\]\(([^):\s]+)\)", read_prose(page)):
+        file, _, anchor = link.partition("#")
+        target = page.parent / file if file else page
+        if not target.exists() or (anchor and anchor not in find_anchors(target)):
+            broken.append(link)
+    assert broken == []
+
+
+def test_index_and_navigation_list_every_page_in_the_same_sections() -> None:
+    index = ROOT / "docs" / "README.md"
+    indexed = [
+        (section.partition("\n")[0], title, docs.get_site_path((index.parent / file).resolve()))
+        for section in index.read_text().split("\n## ")[1:]
+        for title, file in re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", section)
+    ]
+    navigation = tomllib.loads((ROOT / "docs" / "site" / "zensical.toml").read_text())["project"]["nav"]
+    sections = {title: pages for entry in navigation for title, pages in entry.items() if isinstance(pages, list)}
+    assert list(sections) == ["Tutorial", "How-to guides", "Explanation", "Reference", "Project"]
+    entries = [(section, *item) for section, pages in sections.items() for page in pages for item in page.items()]
+    generated = {f"reference/{name.replace('.', '-')}.md" for name in (*docs.API_PAGES, "settings", "commands")}
+    assert generated <= {file for _, _, file in entries}
+    assert indexed == [(section, title, docs.PAGES / file) for section, title, file in entries if file not in generated]
+    files = [docs.get_site_path(ROOT / name) for name in ALL_PAGES if not name.endswith("README.md")]
+    assert sorted(path for _, _, path in indexed) == sorted(files)
+
+
+def check_reference(folder: Path) -> None:
+    """Assert that the generated reference starts with the main class, and shows nothing internal."""
+    assert re.findall(r"(?m)^### (\w+)", (folder / "gossiper.md").read_text())[0] == "Gossiper"
+    text = "".join(path.read_text() for path in folder.iterdir())
+    assert "\ndef publish(" in text  # The blocking methods are generated from the asynchronous ones.
+    assert re.findall(r"peerkit|Only the gossiper calls|_make_blocking|#### Answers\.put|#### \w+\._", text) == []
+    assert re.findall(r"(?m)^### (.*)\n+(?=#)", text) == [], "these names have no description"
 
 
 @pytest.mark.timeout(300)
@@ -34,20 +87,21 @@ def test_site_builds_and_loads_no_external_resources() -> None:
     commands = (site / "reference" / "commands.html").read_text()
     assert "kvstore cluster" in commands
     assert "acceptable_pause_seconds" in (site / "reference" / "settings.html").read_text()
+    check_reference(docs.PAGES / "reference")
     if CHROMIUM is not None:
-        with open_in_browser((site / "start.html").as_uri()) as tab:
+        with open_in_browser((site / "limits.html").as_uri()) as tab:
             tab.keyboard.press("Control+k")
             field = tab.get_by_placeholder("Search")
-            field.press_sequentially("majority")
-            expect(tab.get_by_text("Reads and writes").first).to_be_visible()
-            expect(field).to_have_value("majority")
+            field.press_sequentially("handshake")
+            expect(tab.get_by_text("The gossip handshake").first).to_be_visible()
+            expect(field).to_have_value("handshake")
 
 
 def test_no_document_or_example_mentions_the_internal_package() -> None:
     """Users import only from the public packages. Only the guide for contributors describes ``peerkit``."""
-    texts = {name: read_page(name) for name in PAGES if name != "CONTRIBUTING.md"}
+    texts = {name: (ROOT / name).read_text() for name in PAGES if name != "CONTRIBUTING.md"}
     texts |= {path.name: path.read_text() for path in (ROOT / "examples").rglob("*.py")}
-    assert {"repair.md", "README.md", "two_tables.py"} <= set(texts)
+    assert {"docs/repair.md", "README.md", "two_tables.py"} <= set(texts)
     assert [name for name, text in texts.items() if "peerkit" in text] == []
 
 
@@ -68,7 +122,7 @@ def check_command(program: str, words: list[str]) -> None:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_commands_and_options_exist(name: str) -> None:
-    text = read_page(name)
+    text = (ROOT / name).read_text()
     code = "".join(re.findall(r"(?s)```\w*\n(.*?)```", text))
     programs = "|".join(PROGRAMS)
     lines = re.findall(rf"(?m)^(?:\$ )?((?:{programs}) .*?)(?: *[|>;#&].*)?$", code)
