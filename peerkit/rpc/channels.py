@@ -680,7 +680,7 @@ def fill_message(message: M, report: object, enum_numbers: Mapping[Any, int]) ->
     """
     if dataclasses.is_dataclass(report):
         names = {field.name for field in dataclasses.fields(report)}
-        if missing_fields := names.difference(message.DESCRIPTOR.fields_by_name):
+        if missing_fields := names.difference(field.name for field in message.DESCRIPTOR.fields):
             raise TypeError(f"{message.DESCRIPTOR.full_name} is missing fields: {', '.join(sorted(missing_fields))}")
     for field in message.DESCRIPTOR.fields:
         value = getattr(report, field.name, None)

@@ -29,7 +29,7 @@ def test_lock_is_exclusive_until_it_is_released_or_dropped(tmp_path: Path) -> No
 def test_release_works_while_a_copy_of_the_descriptor_is_open(tmp_path: Path) -> None:
     lock = FileLock(tmp_path / "lock")
     assert lock._descriptor is not None
-    with open(os.dup(lock._descriptor)):
+    with os.fdopen(os.dup(lock._descriptor)):
         lock.release()
         FileLock(tmp_path / "lock").release()
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import json
 import os
+import pty
 import re
+import signal
 import subprocess
 import sys
 import tarfile
@@ -17,7 +19,7 @@ import tomllib
 import urllib.request
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -59,6 +61,29 @@ class Installation:
         assert result.returncode == status, result.stdout + result.stderr
         assert "Traceback" not in result.stderr, result.stderr
         return result
+
+    def run_in_terminal(self, program: str, *arguments: str, interrupt_at: bytes | None = None) -> bytes:
+        """Run a program on a terminal, where it uses rich. Press Ctrl-C when it prints ``interrupt_at``."""
+        reader, terminal = pty.openpty()
+        command = [str(self.directory / "bin" / program), *arguments]
+        variables = get_clean_environment() | {"TERM": "xterm", "COLUMNS": "120"}
+        output = b""
+        with (
+            os.fdopen(reader, "rb", buffering=0) as screen,
+            subprocess.Popen(command, cwd=self.directory, env=variables, stdout=terminal, stderr=terminal) as process,
+        ):
+            os.close(terminal)
+            try:
+                with suppress(OSError):  # Linux reports the end of the output as an error.
+                    while data := screen.read(65_536):
+                        output += data
+                        if interrupt_at is not None and interrupt_at in output:
+                            process.send_signal(signal.SIGINT)
+                            interrupt_at = None
+                assert process.wait() == 0, output.decode()
+            finally:
+                process.terminate()
+        return output
 
     @contextmanager
     def run_cluster(self, data: Path, *options: str) -> Iterator[dict[str, Any]]:
@@ -219,7 +244,7 @@ def test_command_without_arguments_prints_its_usage(lowest: Installation, comman
         ("antientropy compare --tabel orders", 2, "--tabel"),
         ("antientropy compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
         ("gossiper run --interval soon", 2, "soon"),
-        ("gossiper generation reset --data missing", 1, "missing"),
+        ("gossiper run --cluster-name c --listen 192.0.2.1:7000", 1, "192.0.2.1"),
         ("kvstore get", 2, "KEY"),
         ("kvstore get city --node 127.0.0.1:1", 5, "127.0.0.1:1"),
         ("nodetool statsu", 2, "'status'"),
@@ -234,8 +259,8 @@ def test_error_is_one_line(lowest: Installation, command: str, status: int, keyw
 
 
 def test_demo_repairs_a_replica(lowest: Installation) -> None:
-    output = lowest.run("kvstore", "demo", "--rows=1000", "--interval-seconds=0.1").stdout
-    assert output.splitlines()[-1].startswith("all replicas identical")
+    output = lowest.run_in_terminal("kvstore", "demo", "--rows=1000", "--interval-seconds=0.1")
+    assert b"all replicas identical" in output
 
 
 HEALTH_CHECK = """
@@ -258,8 +283,9 @@ def test_tls_cluster_serves_clients_operators_probes_and_metrics(lowest: Install
         tls = str(tmp_path / "tls" / "operator")
         lowest.run("kvstore", "put", "city", "Paris", "--node", first["clients"], KVSTORE_TLS=tls)
         lowest.run("kvstore", "get", "city", "--node", second["clients"], status=5)
-        repair = lowest.run("nodetool", "-p", second["admin"], "repair", "--output=json", KVSTORE_TLS=tls)
-        assert json.loads(repair.stdout.splitlines()[-1])["state"] == "completed"
+        nodetool = ("nodetool", "-p", second["admin"].rpartition(":")[2], "--tls", tls)
+        lowest.run_in_terminal(*nodetool, "repair")
+        assert b"UN" in lowest.run_in_terminal(*nodetool, "status", "--watch", interrupt_at=b"UN")
         assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, second["clients"], tls).stdout
         web = json.loads((tmp_path / "node1" / "ready.json").read_text())["web"]
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{web}/metrics") as response:
@@ -270,7 +296,7 @@ def test_tables_are_repaired_from_mysql_to_postgresql(lowest: Installation, new_
     table = "create table city (id int primary key, name varchar(20))"
     source = new_database("mariadb", table, "insert into city values (1, 'Paris'), (2, 'Rome')")
     target = new_database("postgresql", table, "insert into city values (1, 'Lyon')")
-    lowest.run("antientropy", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
+    lowest.run_in_terminal("antientropy", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
     assert run_sql(target, "select name from city order by id") == [("Paris",), ("Rome",)]
 
 
