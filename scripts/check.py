@@ -12,13 +12,18 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 from scripts.programs import install_programs
 
 ROOT = Path(__file__).resolve().parent.parent
-WORKERS = 3
-"""The number of test processes. It is one more than the cores of the smallest CI machine, because some tests idle."""
+WORKERS = 4
+"""The number of test processes. It is twice the cores of the smallest CI machine, because many tests wait."""
+MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 - the tests create private directories in it
+"""A file system in memory. The tests call fsync thousands of times, but none depends on data reaching a disk."""
+MEMORY_FREE_BYTES_MIN = 4 * 2**30
+"""The free space that the tests need for database servers and virtual environments, with a wide margin."""
 
 
 def list_static_checks() -> list[tuple[str, list[str]]]:
@@ -47,6 +52,31 @@ def run_static_checks() -> list[str]:
     return failed_titles
 
 
+def has_memory_directory() -> bool:
+    """Return True if temporary files can be kept in memory. Containers often make it small or forbid programs there."""
+    if sys.platform != "linux" or not os.access(MEMORY_DIRECTORY, os.W_OK):
+        return False
+    status = os.statvfs(MEMORY_DIRECTORY)
+    return status.f_bavail * status.f_frsize >= MEMORY_FREE_BYTES_MIN and not status.f_flag & os.ST_NOEXEC
+
+
+def build_test_environment() -> dict[str, str]:
+    """Return the environment variables for pytest."""
+    # gRPC's own log lines bypass pytest, and could otherwise appear after the summary line.
+    # The tests start hundreds of processes, and importing numpy would start a thread per core in each.
+    environment = {"GRPC_VERBOSITY": "ERROR", "OPENBLAS_NUM_THREADS": "1", **os.environ}
+    # Many containers set this variable, which would make each of those processes recompile every module.
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    return environment
+
+
+def start_compiling_tests() -> subprocess.Popen[bytes]:
+    """Collect the tests in the background to cache their bytecode, which every worker would otherwise compile."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:benchmark"]
+    environment = build_test_environment()
+    return subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
 def run_tests(arguments: list[str]) -> int:
     """Run pytest and return its exit status."""
     # pytest-benchmark is disabled because it warns when tests run in parallel, and warnings are errors here.
@@ -54,10 +84,10 @@ def run_tests(arguments: list[str]) -> int:
     # Files start in the order that tests/conftest.py defines, instead of the largest first.
     parallel_options = ["-n", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder"]
     command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", *parallel_options]
-    # gRPC's own log lines bypass pytest, and could otherwise appear after the summary line.
-    environment = {"GRPC_VERBOSITY": "ERROR", **os.environ}
-    # Many containers set this variable. The tests start hundreds of processes, and each would recompile every module.
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    environment = build_test_environment()
+    if has_memory_directory():
+        environment.setdefault("TMPDIR", MEMORY_DIRECTORY)
+        command += ["-o", "tmp_path_retention_policy=failed"]
     return subprocess.run([*command, *arguments], cwd=ROOT, check=False, env=environment).returncode
 
 
@@ -67,7 +97,9 @@ def main() -> int:
     parser.add_argument("--tests", action="store_true", help="also run the tests")
     parser.add_argument("arguments", nargs="*", help="arguments to pass to pytest")
     options = parser.parse_args()
-    failed_titles = run_static_checks()
+    # The static checks use one core. A selection of tests is too small to need the second.
+    with start_compiling_tests() if options.tests and not options.arguments else nullcontext():
+        failed_titles = run_static_checks()
     if failed_titles:
         print(f"failed: {', '.join(failed_titles)}", file=sys.stderr)
         return 1

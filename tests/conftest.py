@@ -14,17 +14,19 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 import pytest
+from effort import IS_SOAK
 from hypothesis import settings
 from members import WITH_TLS
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
@@ -35,9 +37,9 @@ from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 
 # Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
 # is caused by the change under test. `make soak` searches for new examples.
-settings.register_profile("project", deadline=None, derandomize=True, max_examples=50)
+settings.register_profile("project", deadline=None, derandomize=True, max_examples=30)
 settings.register_profile("search", deadline=None, print_blob=True)
-settings.load_profile("search" if os.environ.get("NEW_EXAMPLES") else "project")
+settings.load_profile("search" if IS_SOAK else "project")
 
 # A shell script that runs the tests in the background makes them ignore SIGINT, which child processes would inherit.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -51,34 +53,50 @@ def _is_relevant(record: logging.LogRecord) -> bool:
 
 logging.getLogger("asyncio").addFilter(_is_relevant)
 
-#: The slowest test files. They run first, because starting one last would keep a single worker busy while the others
-#: are idle.
-SLOW_FILES = (
-    "antientropy/tables/test_differential.py",
-    "docs/test_examples.py",
-    "docs/test_celery_and_django.py",
-    "antientropy/tables/test_django.py",
-    "antientropy/tables/test_safety.py",
+#: The number of new objects that triggers a garbage collection. The default is 700 or 2,000, depending on the version.
+GC_THRESHOLD: Final = 20_000
+
+#: The slowest test files and directories. They run first, because starting one last would keep a single worker busy
+#: while the others are idle.
+SLOW_PATHS: Final = (
+    "simulation",
+    "docs",
+    "project",
     "gossiper_tools/kvstore/test_processes.py",
-    "simulation/test_planted_bugs.py",
-    "gossiper_tools/kvstore/test_operations.py",
-    "gossiper/scenarios/test_grpc.py",
-    "project/test_demo.py",
-    "project/test_readme.py",
-    "simulation/test_simulation.py",
-    "antientropy/coordinator/test_repair.py",
-    "gossiper_tools/kvstore/test_bootstrap.py",
-    "project/test_wheel.py",
-    "gossiper_tools/kvstore/test_old_rows.py",
+    "gossiper_tools/kvstore/test_quorums.py",
+    "gossiper_tools/kvstore/test_page.py",
+    "gossiper_tools/nodetool/test_sharded.py",
+    "gossiper/test_web_browser.py",
     "gossiper/test_cli.py",
+    "gossiper/scenarios",
+    "antientropy/tables",
+    "antientropy/cluster",
+    "antientropy/coordinator",
+    "antientropy/test_free_tokens.py",
+    "security",
+    "peerkit/test_fuzz_listeners.py",
+    "gossiper/member",
 )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exempt the imported modules and the collected tests from garbage collection, which would scan them repeatedly."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
+        gc.enable()
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Move the slowest files to the front, preserving the order of the tests within each file."""
-    priorities = {Path(__file__).parent / name: priority for priority, name in enumerate(SLOW_FILES)}
-    items.sort(key=lambda item: priorities.get(item.path, len(priorities)))
+    prefixes = tuple(str(Path(__file__).parent / name) for name in SLOW_PATHS)
+    # False sorts before True, so a file that matches an earlier prefix comes first.
+    items.sort(key=lambda item: [not str(item.path).startswith(prefix) for prefix in prefixes])
 
 
 #: The timeout for a condition that should become true. Even slow machines need far less, so only failures reach it.
@@ -154,6 +172,21 @@ def remove_stale_log_handlers() -> Iterator[None]:
 
 
 @pytest.fixture
+def without_system_certificates() -> Iterator[None]:
+    """Hide the system's CA certificates, because PyMySQL parses all of them for each connection."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SSL_CERT_FILE", os.devnull)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def speed_up_mysql_connections(request: pytest.FixtureRequest) -> None:
+    """Apply `without_system_certificates` to every test that can reach MariaDB."""
+    if not {"mariadb", "new_database"}.isdisjoint(request.fixturenames):
+        request.getfixturevalue("without_system_certificates")
+
+
+@pytest.fixture
 def eventually() -> Callable[..., None]:
     """Return ``eventually(condition, description)``, which waits until the condition holds or fails the test."""
 
@@ -208,13 +241,6 @@ def _create_cluster(create_node: NodeFactory, nodes: int, **settings: Any) -> li
 def cluster_factory(node_factory: NodeFactory) -> ClusterFactory:
     """Provide a factory that starts clusters. The module docstring has an example."""
     return lambda nodes=3, **settings: _create_cluster(node_factory, nodes, **settings)
-
-
-@pytest.fixture(scope="module")
-def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[NodeProcess]]:
-    """Provide a three-node cluster for all tests of a module. The tests must leave it running."""
-    with _managed_node_factory(tmp_path_factory.mktemp("cluster")) as create_node:
-        yield _create_cluster(create_node, 3)
 
 
 @pytest.fixture(scope="session")

@@ -228,6 +228,7 @@ class Runner:
             module = importlib.import_module(name)
             sys.settrace(None)
             originals = list(_walk_functions(self._compile(self._source)))
+            gc.unfreeze()  # tests/conftest.py freezes the imported modules, which hides them from get_objects().
             functions = [found for found in gc.get_objects() if type(found) is FunctionType]
             functions = [found for found in functions if found.__globals__ is vars(module)]
             gc.freeze()

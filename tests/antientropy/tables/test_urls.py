@@ -68,6 +68,7 @@ def test_any_text_is_accepted(url: str, message: str) -> None:
 
 @pytest.mark.filterwarnings("ignore:'passwd' is deprecated")
 @pytest.mark.parametrize("template", TEMPLATES)
+@pytest.mark.usefixtures("without_system_certificates")
 @given(password=PASSWORDS)
 def test_password_is_neither_shown_nor_taken_for_another_part(template: str, password: str) -> None:
     url = template.format(password)

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from scipy import stats
 
 from gossiper.core.failure_detector import (
     ORIGIN_WINDOW_HEARTBEATS,
@@ -103,6 +102,8 @@ WINDOWS = make_windows()
 
 @pytest.mark.parametrize("silence_seconds", [0.5, 1.0, 1.9, 3.7, 20.0, 300.0])
 def test_models_match_scipy_distributions(silence_seconds: float) -> None:
+    from scipy import stats  # The import is slow, and every worker collects this file.
+
     silence = np.full(2, silence_seconds)
     normal = stats.norm(MEANS + 0.7, np.maximum(DEVIATIONS, 0.05))
     for model, expected in (

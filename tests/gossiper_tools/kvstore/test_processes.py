@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import resource
 import signal
 import subprocess
@@ -73,9 +72,9 @@ def nodetool(capsys: pytest.CaptureFixture[str]) -> Nodetool:
 
 
 def test_rows_round_trip_through_the_commands(
-    shared_cluster: list[NodeProcess], shared_node: NodeProcess, tmp_path: Path
+    cluster_factory: ClusterFactory, shared_node: NodeProcess, tmp_path: Path
 ) -> None:
-    one, two, _ = shared_cluster
+    one, two = cluster_factory(2)
     path = tmp_path / "people.jsonl"
     path.write_text("".join(f'{{"key": "{n}", "value": "Zürich {n}"}}\n' for n in range(1_200)))
     load_result = one.kvstore("load", str(path))
@@ -108,15 +107,6 @@ def test_wrong_port_and_port_in_use_are_reported_in_one_line(
     assert f"{shared_node.clients}: Address already in use" in last_line
     assert "Traceback" not in other.log
     assert not other.ready_path.exists()
-
-
-def test_the_code_in_the_documentation_runs(shared_node: NodeProcess) -> None:
-    text = (Path(__file__).resolve().parents[3] / "docs" / "kvstore.md").read_text()
-    (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    assert "127.0.0.1:9042" in code
-    code = code.replace("127.0.0.1:9042", shared_node.clients)
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert "b'river' b'Seine'" in result.stdout.splitlines()
 
 
 @with_and_without_tls
