@@ -1,4 +1,4 @@
-# Rules for Prometheus. Include them with `rule_files: [alerts.yml]`; docs/metrics.md says what each metric means.
+# Prometheus alerting rules. Include them with `rule_files: [alerts.yml]`. docs/metrics.md describes each metric.
 groups:
   - name: gossiper
     rules:
@@ -8,20 +8,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} members are down"
-          description: "nodetool status names them, and nodetool why HOST:PORT says why and what to do."
+          description: "Run nodetool status to list them, and nodetool why HOST:PORT to diagnose one."
       - alert: NodeIsCutOff
         expr: sum by (instance) (gossiper_members{liveness="alive"}) < 0.5 * sum by (instance) (gossiper_members)
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} sees less than half of the cluster"
-          description: "Most likely its network is broken: compare nodetool status there and on another node."
-      - alert: NodeStandsStill
+          summary: "{{ $labels.instance }} considers fewer than half of the members alive"
+          description: "It is probably partitioned. Compare the output of nodetool status on this node and on another."
+      - alert: NodeIsStalling
         expr: increase(gossiper_local_pauses_total[10m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} stood still again and again"
-          description: "Its machine has too little CPU or memory; then members look down that are not."
+          summary: "{{ $labels.instance }} has stalled repeatedly"
+          description: "Stalls can cause healthy members to be marked down. Check the machine's CPU and memory."
       - alert: NodeIsOverloaded
         expr: avg_over_time(gossiper_local_health_score[5m]) >= 3
         labels: { severity: warning }
@@ -32,14 +32,14 @@ groups:
         expr: increase(gossiper_generations_not_persisted_total[10m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot write its data directory"
-          description: "Make room on the disk, or it cannot come back after the next restart."
+          summary: "{{ $labels.instance }} cannot write to its data directory"
+          description: "Free some disk space. Otherwise the node may fail to rejoin after its next restart."
       - alert: InternalError
         expr: increase(gossiper_internal_errors_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} met a defect in gossiper"
-          description: "It goes on. Please report the traceback in its log."
+          summary: "{{ $labels.instance }} encountered an internal error"
+          description: "The node keeps running. Please report the traceback in its log as a bug."
       - alert: TlsIsOptional
         expr: gossiper_tls_optional > 0 or antientropy_tls_optional > 0
         for: 1h
@@ -55,7 +55,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The handoff of {{ $labels.instance }} cannot finish"
-          description: "nodetool netstats on that node shows what it is waiting for."
+          description: "Run nodetool netstats on that node to see what it is waiting for."
       - alert: PartitionsAreLost
         expr: max(antientropy_partitions_lost) > 0
         for: 1m
@@ -71,10 +71,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} ranges of {{ $labels.instance }} were not repaired in time"
-          description: "nodetool repair_admin schedule says why. Deleted rows are kept until then."
-      - alert: DiskRefusesWrites
+          description: "Run nodetool repair_admin schedule to see why. Tombstones are kept until the ranges are repaired."
+      - alert: DiskWritesFail
         expr: increase(kvstore_commit_failures_total[5m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} refuses writes"
-          description: "Look for a full or broken disk."
+          summary: "{{ $labels.instance }} cannot write rows to disk"
+          description: "Check whether the disk is full or has failed."

@@ -18,7 +18,7 @@ HEALTHY_SERIES = {ALIVE: "3x120", DOWN: ZERO}
 CASES = [
     ("MemberDown", DOWN, ZERO, ONE),
     ("NodeIsCutOff", DOWN, "2x120", "4x120"),
-    ("NodeStandsStill", "gossiper_local_pauses_total", "9x120", RISING),
+    ("NodeIsStalling", "gossiper_local_pauses_total", "9x120", RISING),
     ("NodeIsOverloaded", "gossiper_local_health_score", "2x120", "3x120"),
     ("GenerationNotWritten", "gossiper_generations_not_persisted_total", ONE, RISING),
     ("InternalError", "gossiper_internal_errors_total", ONE, RISING),
@@ -27,7 +27,7 @@ CASES = [
     ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
     ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
-    ("DiskRefusesWrites", "kvstore_commit_failures_total", ONE, RISING),
+    ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
 ]
 
 

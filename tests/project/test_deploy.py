@@ -22,6 +22,7 @@ from gossiper.core.endpoints import parse_endpoint
 from gossiper.seeds import parse_entries
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import KvStoreConfig, cli
+from gossiper_tools.nodetool.main import main as nodetool
 
 DEPLOY = ROOT / "deploy"
 MANIFESTS: dict[str, Any] = {
@@ -121,3 +122,19 @@ def test_every_documented_environment_variable_is_a_setting(name: str) -> None:
     names = {variable.lower() for variable in re.findall(r"GOSSIPER_(\w+)", read_page(name))}
     assert names
     assert names <= set(GossipConfig.__dataclass_fields__)
+
+
+@pytest.mark.parametrize("name", ["docker.md", "kubernetes.md", "systemd.md"])
+def test_shell_blocks_are_valid(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Docker, Kubernetes and systemd are not available here, so check the syntax, the files and our own commands."""
+    script = "".join(find_code_blocks(name, "sh"))
+    subprocess.run(["sh", "-n"], input=script, text=True, check=True)
+    assert [path for path in re.findall(r"deploy/\S+", script) if not (ROOT / path).exists()] == []
+    assert set(re.findall(r"compose.yaml exec (\w+)", script)) <= set(SERVICES)
+    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain|--tls)\b[^;\n]*)", script)
+    assert commands
+    monkeypatch.chdir(tmp_path)
+    Path("operator").mkdir()  # The Kubernetes guide passes this directory to --tls.
+    for program, arguments in commands:
+        main = cli.main if program == "kvstore" else nodetool
+        assert main([*shlex.split(arguments), "--help"]) == 0, arguments
