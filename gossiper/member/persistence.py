@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import threading
 import uuid
 from collections.abc import Iterable, Iterator
@@ -288,7 +289,13 @@ def _read_identity(path: Path) -> Identity | None:
         except FileNotFoundError:
             return None
     try:
-        return _parse_identity(_strip_checksum(data).decode("ascii"))
+        body = _strip_checksum(data)
+        if (header := re.match(rb"gossiper-identity \d+", body)) and header[0].decode() != _IDENTITY_HEADER:
+            raise LocalStateError(
+                f"{path} was written by a newer release: expected the format {_IDENTITY_HEADER!r}, got "
+                f"{header[0].decode()!r}; run that release, or restore a backup from before the upgrade"
+            )
+        return _parse_identity(body.decode("ascii"))
     except ValueError as error:
         raise LocalStateError(
             f"{path} is corrupt ({error}); restore it from a backup, or run "

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from effort import scale_for_soak
 from engine_cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -28,6 +29,7 @@ from gossiper.member.persistence import (
     PEERS_FILE_NAME,
     Identity,
     MemberFiles,
+    _write_with_checksum,
     collect_peer_states,
     decode_saved_peers,
     reset_identity,
@@ -111,7 +113,15 @@ def test_bit_flips_and_truncation_are_detected(tmp_path: Path) -> None:
     assert path.read_bytes() == damaged, "the corrupt file must not be modified"
 
 
-@settings(max_examples=50, deadline=None)
+def test_identity_of_a_newer_release_is_not_reported_as_corrupt(tmp_path: Path) -> None:
+    """An operator who rolls back must not be advised to discard the node's identity."""
+    _write_with_checksum(tmp_path / IDENTITY_FILE_NAME, b"gossiper-identity 2\nfuture content\n")
+    with pytest.raises(LocalStateError, match="newer release") as caught:
+        load_identity(tmp_path)
+    assert "reset" not in str(caught.value)
+
+
+@settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.binary(max_size=2000))
 def test_arbitrary_identity_file_is_rejected_with_a_reset_hint(
     tmp_path_factory: pytest.TempPathFactory, data: bytes
