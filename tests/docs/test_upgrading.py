@@ -1,0 +1,66 @@
+"""Runs the procedures in docs/upgrading.md, and compares its versions and formats with the implementation."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from kv_nodes import InProcessNodes, create_client
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session, read_page
+
+from antientropy.stores.lmdb_files import STORE_FORMAT, STORE_FORMAT_V1
+from gossiper import PeerProtocolError
+from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Sender
+from gossiper.core.protocol import check_protocol_version
+from gossiper.member.persistence import _IDENTITY_HEADER
+
+PAGE = "upgrading.md"
+SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
+
+
+def test_rolling_restart_does_not_repeat_the_job(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(find_example(PAGE, "release_version"), {})
+    output = capsys.readouterr().out
+    assert_output_matches(SESSION["python rolling.py"], output, exact=True)
+    assert output.count("the hourly job runs") == 1
+
+
+async def test_kvstore_serves_during_the_upgrade_of_a_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    drain, status, *later_commands = (command for command in SESSION if command.startswith("nodetool"))
+    async with InProcessNodes(tmp_path, capsys) as nodes:
+        seed, _, node = await nodes.start_cluster("a", "b", "c")
+
+        async def run(command: str) -> None:
+            result = await nodes.nodetool(node, *command.split()[1:])
+            assert result.status == 0, result
+            assert_output_matches(SESSION[command], result.out)
+
+        await run(drain)
+        await nodes.stop("c")
+        async with create_client(seed) as client:
+            await client.put(b"city", b"Paris")
+        node = await nodes.start("c", seeds=(nodes.get_address("a"),), replication_factor=3)
+        for _ in range(100):  # The table shows a node's load and readiness only once they have been gossiped.
+            with suppress(AssertionError):
+                await run(status)
+                break
+            await asyncio.sleep(0.2)
+        for command in (status, *later_commands):
+            await run(command)
+
+
+def test_documented_error_is_that_of_an_incompatible_peer() -> None:
+    with pytest.raises(PeerProtocolError) as caught:
+        check_protocol_version(Sender("shop", 1, "10.0.0.2:7000", 1, version_min=1, version_max=1))
+    (documented,) = find_code_blocks(PAGE, "text")
+    assert documented.split() == str(caught.value).split()
+
+
+def test_documented_versions_and_formats_are_current() -> None:
+    text = read_page(PAGE)
+    assert PROTOCOL_VERSION_MIN == PROTOCOL_VERSION
+    assert f"only version {PROTOCOL_VERSION} of" in text
+    for name in (_IDENTITY_HEADER, STORE_FORMAT.decode(), STORE_FORMAT_V1.decode()):
+        assert f"`{name}`" in text
