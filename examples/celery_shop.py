@@ -1,5 +1,7 @@
 """Runs a periodic job in one Celery pool process, and invalidates a cache entry in all of them.
 
+Start Redis on its default port, and run this command in this directory:
+
 celery --app celery_shop worker --concurrency 4 --max-tasks-per-child 100
 """
 
@@ -11,6 +13,7 @@ from celery import Celery, signals
 from gossiper import Gossiper, UserEvent
 
 app = Celery(broker="redis://127.0.0.1", backend="redis://127.0.0.1")
+app.conf.worker_proc_alive_timeout = 60  # Joining takes up to 30 seconds if a seed host does not reply.
 cache: dict[str, dict[str, object]] = {}
 
 g = Gossiper("shop")

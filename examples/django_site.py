@@ -1,6 +1,10 @@
 """Runs a periodic job in one Django worker, and invalidates a cache entry in all of them.
 
+Start the server in this directory, so that it finds gunicorn.conf.py. Then change a price, and read it:
+
 gunicorn --workers 4 --max-requests 1000 --max-requests-jitter 100 django_site
+curl -X PUT -d 3 http://127.0.0.1:8000/prices/tea
+curl http://127.0.0.1:8000/prices/tea
 """
 
 import os

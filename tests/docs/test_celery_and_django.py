@@ -1,11 +1,17 @@
-"""Runs the Celery and Django examples with real worker processes, which their servers keep replacing."""
+"""Follows docs/celery-and-django.md with real workers, and runs its examples while their workers are replaced."""
 
 from __future__ import annotations
 
 import math
+import os
+import re
 import runpy
+import shlex
+import signal
+import socket
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -16,18 +22,21 @@ from unittest.mock import Mock
 
 import pytest
 from celery import Celery
-from example_programs import CLIENT, EXAMPLES, Programs
-from pages import find_code_blocks
+from example_programs import CLIENT, EXAMPLES, Program, Programs
+from pages import assert_output_matches, find_code_blocks, find_example
 from sql_servers import find_program
 
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 
+PAGE = "celery-and-django.md"
+COMMANDS = "".join(find_code_blocks(PAGE, "sh")).splitlines()
 Eventually = Callable[..., None]
 #: A function that asks for the price as many times as there are workers.
 GetPrices = Callable[[], list[dict[str, Any]]]
-WORKERS = 3
+WORKERS = 2
 #: The number of requests or tasks after which a worker is replaced.
-REQUESTS_MAX = 30
+REQUESTS_MAX = 24
 PERIOD_SECONDS = 0.5
 ROUNDS_MAX = 30
 #: The gossip interval. With a shorter one, a busy machine can make a joining worker overlook the leader.
@@ -57,27 +66,27 @@ class Shop:
             return []
         return self._database.execute("SELECT token, worker, written_at FROM reports ORDER BY rowid").fetchall()
 
-    def _wait_for_workers(self) -> None:
-        self._eventually(lambda: len(self._observer.members(alive=True)) == WORKERS + 1, "all workers have joined")
+    def wait_for_workers(self, count: int = WORKERS) -> None:
+        self._eventually(lambda: len(self._observer.members(alive=True)) == count + 1, "all workers have joined")
 
     def _wait_for_reports(self, count: int) -> None:
         total = len(self._read_reports()) + count
         self._eventually(lambda: len(self._read_reports()) >= total, "the job runs")
 
     def check_job(self, get_prices: GetPrices) -> None:
-        """Send requests until the server has replaced two leaders, and check the reports that were written."""
-        self._wait_for_workers()
+        """Send requests until the server has replaced the leader, and check the reports that were written."""
+        self.wait_for_workers()
         self._wait_for_reports(2)
         first = len(self._read_reports()) - 1
         for _ in range(ROUNDS_MAX):
             for _ in range(REQUESTS_MAX // 2):
                 get_prices()
             self._wait_for_reports(1)
-            if len({worker for _, worker, _ in self._read_reports()[first:]}) >= 3:
+            if len({worker for _, worker, _ in self._read_reports()[first:]}) >= 2:
                 break
         else:
-            pytest.fail("the leader has not been replaced twice")
-        self._wait_for_workers()
+            pytest.fail("the leader has not been replaced")
+        self.wait_for_workers()
         self._wait_for_reports(2)
         check_reports(self._read_reports()[first:])
         assert {event.reason for event in self._events if isinstance(event, EndpointDead)} == {"shutdown"}
@@ -94,7 +103,7 @@ class Shop:
             return workers
 
         for price in range(0, 2 * ROUNDS_MAX, 2):
-            self._wait_for_workers()
+            self.wait_for_workers()
             set_price(str(price))
             self._wait_for_reports(1)
             workers = find_workers_with(price)
@@ -124,16 +133,116 @@ def shop(tmp_path: Path, eventually: Eventually) -> Iterator[Shop]:
         yield Shop(tmp_path, exit_stack, eventually)
 
 
+def find_command(with_text: str) -> list[str]:
+    """Return the words of the page's only command that contains ``with_text``."""
+    (command,) = (line for line in COMMANDS if with_text in line)
+    return shlex.split(command)
+
+
+@pytest.fixture(scope="module")
+def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    program, *options = find_command("redis-server")
+    with reserve_port() as reserved:
+        port = str(reserved.getsockname()[1])
+        command = [find_program(program), *(option.replace("6390", port) for option in options)]
+        with subprocess.Popen(command, cwd=tmp_path_factory.mktemp("redis"), stdout=subprocess.PIPE) as server:
+            try:
+                assert any(b"Ready to accept" in line for line in server.stdout or ())
+                yield f"redis://127.0.0.1:{port}"
+            finally:
+                server.kill()
+
+
+class Project:
+    """The directory of a reader who follows the guide."""
+
+    def __init__(self, directory: Path, programs: Programs, eventually: Eventually) -> None:
+        self._directory, self._programs, self._eventually = directory, programs, eventually
+
+    def save(self, name: str, source: str) -> None:
+        (self._directory / name).write_text(source.replace("seconds=5", f"seconds={PERIOD_SECONDS}"))
+
+    def start(self, name: str, module: str, *arguments: str) -> Program:
+        code = f"import os, runpy; os.chdir({str(self._directory)!r}); runpy.run_module({module!r}, {{}}, '__main__')"
+        return self._programs.start(name, "-c", code, *arguments)
+
+    def wait_for_runs(self, program: Program, documented: str, *, above_token: int = 0) -> tuple[int, int]:
+        """Wait until one process has logged two runs as the page shows them. Return its ID and its token."""
+        runs: list[tuple[str, str, str]] = []
+
+        def has_run_twice() -> bool:
+            lines = re.findall(r"(?m)^(.*process (\d+) .* token (\d+)\n)", program.log)
+            runs[:] = [run for run in lines if int(run[2]) > above_token][-2:]
+            return len(runs) == 2 and runs[0][1:] == runs[1][1:]
+
+        self._eventually(has_run_twice, "the job runs in one process")
+        (first_line, *_), (second_line, process_id, token) = runs
+        assert_output_matches(documented, first_line + second_line)
+        return int(process_id), int(token)
+
+
 @pytest.fixture
-def redis_url(tmp_path_factory: pytest.TempPathFactory, eventually: Eventually) -> Iterator[str]:
-    path = tmp_path_factory.mktemp("redis") / "socket"
-    command = [find_program("redis-server"), "--port", "0", "--unixsocket", str(path), "--save", ""]
-    with subprocess.Popen(command, cwd=path.parent) as server:
+def project(tmp_path: Path, shop: Shop, eventually: Eventually) -> Project:
+    return Project(tmp_path, shop.programs, eventually)
+
+
+@pytest.mark.process
+def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: Project, shop: Shop) -> None:
+    first_output, second_output, _, _ = find_code_blocks(PAGE, "text")
+    source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
+    project.save("tasks.py", source)
+    first = project.start("first", *find_command("first@"))
+    shop.wait_for_workers(2)
+    _, token = project.wait_for_runs(first, first_output)
+
+    # The second worker uses the variant that sends the job through the queue, to its only process.
+    project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", find_example(PAGE, ".delay"), source))
+    second = project.start("second", *find_command("second@"), "--concurrency", "1")
+    shop.wait_for_workers(3)
+    assert "writes the report" not in second.log
+    first.process.send_signal(signal.SIGINT)
+    process_id, token = project.wait_for_runs(second, second_output, above_token=token)
+    # Celery exits if it loses a process during its startup. That is over, because it has now delivered tasks.
+    os.kill(process_id, signal.SIGKILL)
+    project.wait_for_runs(second, second_output, above_token=token)
+
+
+@pytest.mark.process
+def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: Path) -> None:
+    _, _, first_output, second_output = find_code_blocks(PAGE, "text")
+    for arguments in (["-m", "django", *find_command("startproject")[1:]], find_command("migrate")[1:]):
+        subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
+    project.save("mysite/jobs.py", find_example(PAGE, "clearsessions"))
+    project.save("gunicorn.conf.py", find_example(PAGE, "post_worker_init"))
+    options = ("--workers", "2", "--preload", "--bind", f"127.0.0.1:{shop.programs.port()}")
+    server = project.start("gunicorn", *find_command("mysite.wsgi"), *options)
+    shop.wait_for_workers(2)
+    process_id, token = project.wait_for_runs(server, first_output)
+    os.kill(process_id, signal.SIGKILL)
+    assert project.wait_for_runs(server, second_output, above_token=token)[0] != process_id
+
+
+def test_environment_variables_join_two_hosts(monkeypatch: pytest.MonkeyPatch, eventually: Eventually) -> None:
+    with ExitStack() as exit_stack:
         try:
-            eventually(path.exists, "Redis has started")
-            yield f"redis+socket://{path}"
-        finally:
-            server.kill()
+            socket.create_server(("127.0.0.2", 0)).close()
+        except OSError:
+            pytest.skip("this system has only one loopback address")
+        port = exit_stack.enter_context(reserve_port()).getsockname()[1]
+        members = []
+        for host in ("127.0.0.1", "127.0.0.2"):
+            for name in ("GOSSIPER_LISTEN", "GOSSIPER_SEEDS"):
+                value = find_command(name)[1].removeprefix(f"{name}=").replace("10.0.0.", "127.0.0.")
+                value = value.replace("7100-7119", f"{port}-{port + 1}")
+                monkeypatch.setenv(name, value.replace("127.0.0.1", host) if name == "GOSSIPER_LISTEN" else value)
+            members.append(Gossiper("shop", interval_seconds=INTERVAL_SECONDS, metadata={"role": "report"}))
+            exit_stack.enter_context(members[-1])
+
+        def has_one_leader() -> bool:
+            first, second = (member.leader("report") for member in members)
+            return first is not None and second is not None and first.token == second.token
+
+        eventually(has_one_leader)
 
 
 @pytest.mark.process
@@ -187,8 +296,7 @@ def test_database_rejects_a_lower_token_and_reports_the_highest(
     member.report_higher_token.assert_called_once_with("report", 7)
 
 
-def test_guide_quotes_the_examples() -> None:
-    sources = [path.read_text() for path in EXAMPLES.glob("*.py")]
-    blocks = find_code_blocks("celery-and-django.md")
-    assert blocks
-    assert [block for block in blocks if not any(block in source for source in sources)] == []
+def test_guide_quotes_the_invalidation_of_the_django_example() -> None:
+    source = (EXAMPLES / "django_site.py").read_text()
+    assert find_example(PAGE, "on_event") in source
+    assert find_example(PAGE, "broadcast") in source

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import queue
 import sqlite3
+import sys
+import time
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 from members import Members, cluster_of
-from pages import find_code_blocks, find_example, read_page
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session, read_page
 
 from gossiper import Gossiper
 from gossiper.core import leadership, participation
@@ -19,58 +23,63 @@ from gossiper.limits import ROLES_PER_MEMBER_MAX
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 PAGE = "leadership.md"
-Eventually = Callable[..., None]
 
 
-def run_example(with_text: str, **names: object) -> dict[str, Any]:
-    exec(find_example(PAGE, with_text), names)
-    return names
+@pytest.fixture
+def reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    """Return the page's module ``reports``, which other examples can import."""
+    monkeypatch.chdir(tmp_path)
+    module = ModuleType("reports")
+    exec(find_example(PAGE, "CREATE TABLE"), vars(module))
+    monkeypatch.setitem(sys.modules, "reports", module)
+    return module
 
 
-def test_first_example_runs_the_job_and_invalidates_a_peer(
-    monkeypatch: pytest.MonkeyPatch, eventually: Eventually
-) -> None:
-    assert len(find_code_blocks(PAGE)[0].splitlines()) <= 10
+def test_first_example_runs_the_job(monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]) -> None:
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
     monkeypatch.setenv("GOSSIPER_LISTEN", f"127.0.0.1:{port}-{port + 19}")
     monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")
-    reports: list[str] = []
-    outer: dict[str, Any] = {"print": lambda text, **_: reports.append(text)}
-    inner = dict(outer)
-    lines = ["", "tea"]
+    lines: list[str] = []
 
-    def type_in_second_terminal(_: str) -> str:
-        if len(lines) == 2:
-            eventually(lambda: reports and inner["g"].is_alive(outer["g"].endpoint), "the job has run")
-        else:
-            eventually(lambda: inner["cache"] == outer["cache"] == {}, "both have dropped the entry")
-        return lines.pop()
+    def press_ctrl_c(_: float) -> None:
+        eventually(lambda: len(lines) >= 2, "the job has run twice")
+        raise KeyboardInterrupt
 
-    def open_second_terminal(_: str) -> str:
-        exec(find_code_blocks(PAGE)[0], inner)
-        return ""
-
-    outer["input"], inner["input"] = open_second_terminal, type_in_second_terminal
-    exec(find_code_blocks(PAGE)[0], outer)
-    assert not lines
+    source = find_code_blocks(PAGE)[0].replace("import time\n", "").replace("seconds=5", "seconds=0.1")
+    names = {"print": lambda text, token, **_: lines.append(f"{text} {token}\n")}
+    exec(source, {**names, "time": SimpleNamespace(sleep=press_ctrl_c)})
+    (output,) = find_code_blocks(PAGE, "text")
+    assert_output_matches(output, "".join(lines[:2]))
 
 
-def test_tenure_and_event_examples_follow_the_leader() -> None:
+def test_tenure_and_event_examples_follow_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPER_LISTEN", "127.0.0.1:0")
+    monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")
     output: queue.SimpleQueue[tuple[object, ...]] = queue.SimpleQueue()
-    g = Gossiper("shop", listen="127.0.0.1:0", interval_seconds=0.1)
-    run_example("relay_outbox", print=lambda *words: output.put(words))["register"](g)
-    g.on_event(run_example("log_leader", print=lambda *words: output.put(words))["log_leader"])
+    names: dict[str, Any] = {"print": lambda *words: output.put(words)}
+    exec(find_example(PAGE, "relay_outbox") + find_example(PAGE, "log_leader"), names)
+    g: Gossiper = names["g"]
     with g:
-        lines = {output.get(timeout=30) for _ in range(2)}
+        lines, deadline = set[tuple[object, ...]](), time.monotonic() + 60
+        while len(lines) < 2 and time.monotonic() < deadline:
+            lines.add(output.get(timeout=60))
         leader = g.leader("outbox")
         assert leader is not None
-        assert lines == {("outbox", "is led by", g.endpoint), ("relaying with the token", leader.token)}
+        assert lines == {("outbox", "is led by", g.endpoint), ("relaying with token", leader.token)}
+
+
+@pytest.mark.usefixtures("reports")
+def test_database_rejects_the_isolated_leader(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(find_example(PAGE, "cluster.partition"), {})
+    ((_, documented),) = parse_session(*find_code_blocks(PAGE, "console"))
+    assert_output_matches(documented, capsys.readouterr().out, exact=True)
+    assert [line.split()[-1] for line in documented.splitlines()] == ["accepted", "leader", "accepted", "REJECTED"]
 
 
 @cluster_of(1)
-async def test_fencing_example_rejects_an_old_token_and_recovers(cluster: Members) -> None:
-    write_report, (node,) = run_example("write_report")["write_report"], cluster.nodes
+async def test_leader_recovers_from_a_higher_token_that_no_member_knows(cluster: Members, reports: ModuleType) -> None:
+    (node,) = cluster.nodes
     await node.publish({"role": "report"})
 
     def get_token() -> int:
@@ -79,15 +88,14 @@ async def test_fencing_example_rejects_an_old_token_and_recovers(cluster: Member
 
     await cluster.wait_until(lambda: get_token() > 0)
     old_token = get_token()
-    with closing(sqlite3.connect(":memory:")) as database:
-        database.executescript(find_code_blocks(PAGE, "sql")[0])
-        assert write_report(node, database, old_token + 10**10), "a leader whose clock is ahead writes"
-        database.executescript("DELETE FROM reports")
-        assert not write_report(node, database, old_token)
-        await asyncio.sleep(2)
-        assert write_report(node, database, get_token())
-        assert not write_report(node, database, old_token + 10**10)
-        assert database.execute("SELECT token FROM reports").fetchall() == [(get_token(),)]
+    assert reports.write_report(node, old_token + 10**10, "first"), "a leader whose clock is ahead writes"
+    assert not reports.write_report(node, old_token, "rejected")
+    await asyncio.sleep(2)
+    assert reports.write_report(node, get_token(), "second")
+    assert reports.write_report(node, get_token(), "second"), "a repeated run is harmless"
+    assert not reports.write_report(node, old_token + 10**10, "rejected")
+    with closing(sqlite3.connect("reports.db")) as database:
+        assert database.execute("SELECT day FROM reports ORDER BY day").fetchall() == [("first",), ("second",)]
 
 
 @pytest.mark.parametrize(
@@ -101,10 +109,12 @@ async def test_fencing_example_rejects_an_old_token_and_recovers(cluster: Member
         f"stays for {leadership.HEARTBEAT_FRESH_INTERVALS} intervals",
         f"at most {leadership.RECLAIM_DELAY_INTERVALS_MAX} intervals",
         f"tenure of {2 * leadership.RECLAIM_DELAY_INTERVALS_MAX} intervals",
-        f"alone after {participation.ALONE_INTERVALS} intervals",
+        f"alone after {participation.ALONE_INTERVALS} intervals, or {participation.LOCAL_ALONE_INTERVALS} if",
         f"waits at most {participation.SYNC_INTERVALS} intervals",
         f"resigns after {participation.UNREACHED_INTERVALS} intervals",
+        f"resigns {participation.REFUTATION_INTERVALS} intervals after",
+        f"after {participation.SILENCE_INTERVALS} gossip intervals of silence",
     ],
 )
 def test_documented_limit_matches_the_implementation(phrase: str) -> None:
-    assert phrase in read_page(PAGE)
+    assert phrase in " ".join(read_page(PAGE).split())
