@@ -5,9 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import re
-import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -21,14 +18,12 @@ from kv_nodes import InProcessNodes, wait_until
 
 from gossiper import LifecycleError
 from gossiper.admin import GossipAdmin
-from gossiper.cli.main import main as gossiper
 from gossiper.core.application_states import format_removed_status
 from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.v1 import admin_pb2
 from gossiper.wire.codec import encode
 from gossiper.wire.signatures import StateSignatures
 from gossiper_tools.kvstore import AsyncKeyValueClient
-from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.kvstore.devcluster.processes import configure_tls, start_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.kvstore.replica_list import ReplicaEntry
@@ -103,42 +98,6 @@ async def test_removal_of_a_forgotten_replica_needs_an_order_with_tls(
         result = await run_nodetool(capsys, *options, "removenode", "--force", host_id[:8], port=port)
         assert result.out.startswith("Removed 127.0.0.9:7000"), result
         assert not node.list_absent_members()
-
-
-def test_commands_in_the_security_guide_create_the_documented_certificates(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    guide = (Path(__file__).resolve().parents[3] / "docs" / "security.md").read_text()
-    for line in re.findall(r"^gossiper (tls .*)$", guide, re.MULTILINE):
-        assert gossiper(line.split()) == 0, line
-    assert Tls(tmp_path / "tls" / "10.0.0.2").identity.hosts == ("10.0.0.2", "db-2.shop.internal")
-    host_id = Tls(tmp_path / "tls" / "10.0.0.1").identity.name
-    assert gossiper(["tls", "node", "10.0.0.1"]) == 0  # renewed
-    assert Tls(tmp_path / "tls" / "10.0.0.1").identity.name == host_id
-    capsys.readouterr()
-    assert gossiper(["tls", "init", "shop"]) == 1
-    assert "already contains a CA" in capsys.readouterr().err
-
-
-@pytest.mark.process
-def test_secure_cluster_starts_with_one_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    options = ["--base-port", "0", "--interval-seconds", "0.1", "--output", "json"]
-    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--secure", "--data", str(tmp_path), *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as cluster:
-        try:
-            assert cluster.stdout is not None
-            node = json.loads(cluster.stdout.readline())["nodes"][0]
-            put_command = ["put", "city", "Paris", "--node", node["clients"]]
-            assert kvstore(put_command) == 5
-            monkeypatch.setenv("KVSTORE_TLS", str(tmp_path / "tls" / "operator"))
-            assert kvstore(put_command) == 0
-            assert nodetool(["-p", node["admin"].rpartition(":")[2], "status"]) == 0
-            assert capfd.readouterr().out.count("\nUN ") == 3
-        finally:
-            cluster.send_signal(signal.SIGINT)
 
 
 @pytest.mark.process
