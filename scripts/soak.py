@@ -2,8 +2,9 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, clusters with TLS and
-overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
+simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, clusters with TLS,
+overloaded clusters, and sharded clusters with and without TLS. It also checks that the memory use of real nodes stays
+constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -22,7 +23,9 @@ ROOT = Path(__file__).resolve().parent.parent
 SEEDS = 20_000
 #: The number of random messages to send to the listeners.
 FUZZ_INPUTS = 1_000_000
-#: The number of gossip simulations per store, TLS or overload simulation, which are more expensive.
+#: The options of the kinds of simulation that cost the most.
+EXPENSIVE_SIMULATIONS = (["--store"], ["--tls"], ["--overload"], ["--sharded"], ["--sharded", "--tls"])
+#: The number of gossip simulations per expensive simulation.
 SEEDS_PER_STORE = 20
 #: The number of gossip simulations per simulation of leadership.
 SEEDS_PER_LEADERSHIP = 4
@@ -37,7 +40,9 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: %(default)s)")
     options = parser.parse_args()
     property_test_files = [
-        str(path) for path in sorted((ROOT / "tests").rglob("test_*.py")) if "hypothesis" in path.read_text()
+        str(path)
+        for path in sorted((ROOT / "tests").rglob("test_*.py"))
+        if any(name in path.read_text() for name in ("hypothesis", "_for_soak("))
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-m", "not process", "-p", "no:benchmark"]
@@ -48,7 +53,7 @@ def main() -> int:
         [*pytest, "tests/antientropy/tables/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],
         [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
-        *([*simulation, "--count", reduced_count, kind] for kind in ("--store", "--tls", "--overload")),
+        *([*simulation, "--count", reduced_count, *flags] for flags in EXPENSIVE_SIMULATIONS),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}

@@ -20,6 +20,7 @@ import dns.rdatatype
 import dns.resolver
 import dns.rrset
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -105,7 +106,7 @@ def test_too_many_entries_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
 _PREFIXED_ENTRIES = st.tuples(st.sampled_from(["dns:", "srv:", "file:"]), st.text(max_size=30)).map("".join)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=scale_for_soak(40), deadline=None)
 @given(st.lists(st.text(max_size=30) | _PREFIXED_ENTRIES))
 def test_any_string_is_accepted_or_raises_config_error(entries: list[str]) -> None:
     problems: list[str] = []

@@ -424,7 +424,7 @@ STORE_BUGS = (
         ),
     ),
     PlantedBug(
-        "a tombstone is purged only after all replicas are repaired", 0, "repair_never_completed", EARLY_PURGE_PATCH
+        "a tombstone is purged only after all replicas are repaired", 4, "repair_never_completed", EARLY_PURGE_PATCH
     ),
     PlantedBug(
         "a stale replica is rejected",
@@ -488,7 +488,7 @@ SHARDED_BUGS = (
     ),
     PlantedBug(
         "a draining partition accepts no writes",
-        2,
+        1,
         "lost_row",
         SourcePatch(ring, "_find_writable", ("_IS_WRITABLE[", "(np.arange(5) >= PartitionState.FILLING)[")),
     ),

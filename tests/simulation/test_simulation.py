@@ -6,7 +6,6 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections import Counter
 from dataclasses import replace
 from random import Random
 
@@ -24,12 +23,14 @@ from tests.simulation.run import run_seed
 from tests.simulation.sharded.faults import SHARDED_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
-GOSSIP_SEEDS = (14, *range(100, 106))
-STORE_SEEDS = range(1, 4)
+GOSSIP_SEEDS = (14, 100, 101, 104)
+#: The first of these seeds uses LMDB, and the second uses TLS.
+STORE_SEEDS = (1, 2)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235
+#: Seeds are taken from this range until the runs have covered every kind of operation.
 SHARDED_SEEDS = range(1, 4)
 
 
@@ -65,15 +66,17 @@ def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
 
 
 def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
-    counts: Counter[str] = Counter()
+    uncovered = {"writes accepted", "deletes accepted", "rows dropped", "tombstones purged"}
     for seed in SHARDED_SEEDS:
-        counts.update(assert_no_violation(Options(seed=seed, sharded=True, seconds=SHARDED_SECONDS)))
-    assert {"writes accepted", "deletes accepted", "rows dropped", "tombstones purged"} <= counts.keys()
+        uncovered -= assert_no_violation(Options(seed=seed, sharded=True, seconds=SHARDED_SECONDS)).keys()
+        if not uncovered:
+            break
+    assert not uncovered
 
 
 def test_sharded_cluster_with_tls_keeps_writes_and_deletions_through_handoffs() -> None:
-    for seed in (1, 2, 3):
-        assert_no_violation(Options(seed=seed, sharded=True, tls=True, seconds=SHARDED_SECONDS))
+    counts = assert_no_violation(Options(seed=2, sharded=True, tls=True, seconds=SHARDED_SECONDS))
+    assert {"writes accepted", "deletes accepted", "rows dropped"} <= counts.keys()
 
 
 def test_every_fault_has_a_rate() -> None:
@@ -84,15 +87,17 @@ def test_every_fault_has_a_rate() -> None:
 @pytest.mark.parametrize("kind", [[], ["--store"], ["--sharded"]], ids=["gossip", "store", "sharded"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
-    options = Options(seed=5, seconds=10, store="--store" in kind, sharded="--sharded" in kind)
+    seed = 2 if "--sharded" in kind else 5  # These runs are short.
+    options = Options(seed=seed, seconds=10, store="--store" in kind, sharded="--sharded" in kind)
     local_result = run_seed(options)
-    command = [sys.executable, "-m", "tests.simulation", "--seed", "5", "--seconds", "10", *kind]
+    command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed), "--seconds", "10", *kind]
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     subprocess_output = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=100, check=True
     ).stdout
     assert f"trace {local_result.digest}" in subprocess_output
-    assert run_seed(replace(options, seed=9)).digest != local_result.digest
+    if not kind:  # All kinds compute the digest in the same way.
+        assert run_seed(replace(options, seed=9)).digest != local_result.digest
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:

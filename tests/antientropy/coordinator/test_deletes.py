@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from repair_cluster import Cluster, join_messages, memory_cluster, run_repair, wait_until, write_continuously
 
 from antientropy import (
@@ -378,7 +379,7 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(scale_for_soak(2)))
 async def test_random_histories_never_resurrect_rows(seed: int) -> None:
     rng = random.Random(seed)
     config = replace(CONFIG, in_flight_seconds=0.01)

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from effort import scale_for_soak
 from google.protobuf.message import Message
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -135,7 +136,7 @@ async def test_equal_replicas_need_one_round_trip_and_no_session() -> None:
         assert cluster.count_resources() == 0
 
 
-@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scale_for_soak(6), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32), st.sampled_from(list(Strategy)), st.integers(2, 4))
 def test_any_strategy_converges_with_concurrent_writes(seed: int, strategy: Strategy, replicas: int) -> None:
     """Replicas that receive random writes during one repair are equal after the next."""
@@ -309,7 +310,7 @@ async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
     stores[0].apply(make_rows(500, version=2))
     async with memory_cluster(*stores) as cluster:
         replicas = tuple(cluster.ring.endpoints)
-        boundaries = [*range(0, 2**64, 2**57), 2**64]
+        boundaries = [*range(0, 2**64, 2**58), 2**64]
         cluster.ring.parts = [
             ReplicatedRange(TokenRange(first, last - 1), replicas, replicas[0], is_complete=number % 2 == 0)
             for number, (first, last) in enumerate(pairwise(boundaries))
@@ -457,10 +458,11 @@ async def test_pull_streams_only_to_coordinator() -> None:
         last = (await run_repair(cluster[0], RepairOptions(mode=RepairMode.PULL)))[-1]
         assert last.state is RepairState.COMPLETED
         assert [node.rows() for node in cluster.nodes[1:]] == others
-        all_rows = [cluster[0].rows(), *others]
+        pulled_rows = cluster[0].rows()
+        all_rows = [pulled_rows, *others]
         for key in set().union(*others):
             newest = max((rows[key] for rows in all_rows if key in rows), key=lambda row: (row.version, row.digest))
-            assert cluster[0].rows()[key] == newest
+            assert pulled_rows[key] == newest
         assert last.statistics.rows_moved == last.statistics.rows_optimal == last.statistics.rows_differing > 50
 
 

@@ -8,6 +8,7 @@ from random import Random
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 
 from antientropy import RepairMode, RowDigests, TokenRange
 from antientropy.core.repair import (
@@ -148,7 +149,7 @@ class Model:
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PULL])
 def test_session_completes_under_writes_and_then_no_initial_row_is_missing(mode: RepairMode) -> None:
     # In history 1273, a pass without digests streams the loser of two rows with equal versions.
-    for seed in (*range(400), 1273):
+    for seed in (*range(scale_for_soak(100)), 1273):
         model = Model(Random(seed), mode)
         assert model.run().complete, seed
         assert not model.find_missing(), seed

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -132,7 +133,7 @@ def test_every_strategy_matches_brute_force(strategy: Strategy, share: float) ->
     st.tuples(st.integers(0, TOKEN_MAX), st.integers(0, TOKEN_MAX), st.booleans()),
     st.tuples(st.sampled_from([None, 1, 2, 3]), st.sampled_from([None, 1, 2, 4])),
 )
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scale_for_soak(50), deadline=None)
 def test_diff_matches_brute_force_for_any_rows_and_range(
     seed: int,
     count: int,
@@ -233,7 +234,7 @@ def apply_difference(local: RowDigests, remote: RowDigests, diff: Difference) ->
     st.sampled_from([9, 40, 10**6]),
     st.sampled_from([2, 50]),
 )
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=scale_for_soak(10), deadline=None)
 def test_repeated_passes_converge(
     seed: int, share: float, conflicts: int, collisions: int, strategy: Strategy, rows_max: int, rows_per_reply: int
 ) -> None:
@@ -469,7 +470,7 @@ def test_truncated_or_padded_request_is_rejected(request_: LocateRequest) -> Non
 
 
 @given(st.binary(max_size=60))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 def test_arbitrary_bytes_are_a_valid_request_or_rejected(data: bytes) -> None:
     try:
         request = LocateRequest.decode(data)
@@ -484,7 +485,7 @@ def test_arbitrary_bytes_are_a_valid_request_or_rejected(data: bytes) -> None:
 
 
 @given(st.integers(0, 2), st.data())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scale_for_soak(60), deadline=None)
 def test_corrupted_reply_is_accepted_or_rejected_cleanly(strategy_index: int, data: st.DataObject) -> None:
     """For any reply, the search either continues or raises `PeerMessageError`, and never any other exception."""
     strategy = [Strategy.SKETCH, Strategy.DESCENT, Strategy.ROWS][strategy_index]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -233,7 +234,7 @@ def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
     assert step.complete
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scale_for_soak(60), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
 def test_session_terminates_for_any_peer_replies(rng: random.Random, peers: int, mode: RepairMode) -> None:
     session = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, LIMITS_IN_SECONDS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -130,7 +131,7 @@ def test_symbols_outside_the_bank_are_rejected(
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scale_for_soak(20), deadline=None)
 def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: int) -> None:
     token_range = TokenRange(min(one, other), max(one, other))
     rows = make_rows(1_000)
@@ -148,7 +149,7 @@ def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: i
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60), st.integers(0, 60), st.integers(0, 8))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scale_for_soak(25), deadline=None)
 def test_any_difference_is_decoded_from_incremental_symbols(
     seed: int, local_count: int, remote_count: int, bits: int
 ) -> None:

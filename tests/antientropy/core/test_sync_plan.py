@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import numpy as np
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -54,7 +55,7 @@ def apply_plan(plan: RepairPlan, replicas: list[Replica]) -> list[Replica]:
 replica_strategy = st.dictionaries(st.integers(0, 12), st.tuples(st.integers(1, 3), st.integers(0, 2)), max_size=13)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.lists(replica_strategy, min_size=2, max_size=5))
 def test_plan_makes_all_replicas_equal_with_the_fewest_copies(replicas: list[Replica]) -> None:
     plan = plan_repair([difference(to_digests(replicas[0]), to_digests(replica)) for replica in replicas[1:]])
@@ -80,7 +81,7 @@ def test_plan_makes_all_replicas_equal_with_the_fewest_copies(replicas: list[Rep
     assert set(plan.tokens[plan.conflicting].tolist()) == conflicts
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.lists(replica_strategy, min_size=2, max_size=4), st.lists(st.booleans(), min_size=4, max_size=4))
 def test_unknown_digests_never_cause_a_redundant_copy(replicas: list[Replica], uses_sketch: list[bool]) -> None:
     """With a mix of sketch and digest results, only the newest version is sent, and only to replicas that lack it."""

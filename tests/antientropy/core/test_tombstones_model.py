@@ -25,6 +25,7 @@ from deletes_model import (
     RowState,
     Rules,
 )
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,13 +34,13 @@ from antientropy.core.tombstones import PurgeMode
 STEP_CHOICES = st.integers(0, 2**32 - 1)
 
 
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=scale_for_soak(50))
 @given(choices=st.lists(STEP_CHOICES, max_size=120), delay=st.integers(0, 4))
 def test_no_deleted_row_returns_and_no_live_row_is_lost(choices: list[int], delay: int) -> None:
     Model(Rules(), delay=delay).run(choices)
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=scale_for_soak(25))
 @given(choices=st.lists(STEP_CHOICES, max_size=120))
 def test_no_deleted_row_returns_and_no_live_row_is_lost_with_time_based_purging(choices: list[int]) -> None:
     Model(Rules(), mode=PurgeMode.TIME).run(choices)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -128,7 +129,7 @@ ranges = st.tuples(tokens, tokens).map(lambda bounds: TokenRange(min(bounds), ma
 )
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=40)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=scale_for_soak(20))
 @given(
     batches=st.lists(row_batches, min_size=1, max_size=4),
     part=ranges,

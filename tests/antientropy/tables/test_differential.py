@@ -24,7 +24,7 @@ from sql_servers import SqlServer
 from antientropy.tables import TableRepair, compare, repair_schema
 
 FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
-SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "270")))
+SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
 

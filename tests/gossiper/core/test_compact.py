@@ -18,6 +18,7 @@ from compact_pairs import (
     push_states,
     run_exchange,
 )
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -126,7 +127,7 @@ def make_random_pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine
     return nodes
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=scale_for_soak(12), deadline=None)
 @given(rng=st.randoms(use_true_random=False), size=st.integers(0, 90))
 def test_compact_and_plain_digests_give_same_result(rng: Random, size: int) -> None:
     initiator, responder = make_random_pair(rng, size)

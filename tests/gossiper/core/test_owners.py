@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -26,7 +27,7 @@ def make_candidates(members: Iterable[str], locations: dict[str, tuple[str, str]
     return Candidates(views)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scale_for_soak(20), deadline=None)
 @given(endpoints, st.data())
 def test_owners_are_spread_over_racks_and_at_most_one_moves(members: list[str], data: st.DataObject) -> None:
     locations = {member: data.draw(st.tuples(st.sampled_from("abc"), st.sampled_from("123"))) for member in members}
@@ -44,7 +45,7 @@ def test_owners_are_spread_over_racks_and_at_most_one_moves(members: list[str], 
         assert set(owners) - set(after.find_owners(key, count)) <= {lost_member}
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scale_for_soak(20), deadline=None)
 @given(endpoints, st.data())
 def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: st.DataObject) -> None:
     """Only the keys of a lost member move. By symmetry, a join moves keys only to the new member."""

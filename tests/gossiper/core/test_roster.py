@@ -22,6 +22,7 @@ from compact_pairs import (
     push_states,
     run_exchange,
 )
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -63,7 +64,7 @@ def make_histories() -> list[list[EndpointState]]:
     return histories
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scale_for_soak(20), deadline=None)
 @given(rng=st.randoms(use_true_random=False))
 def test_roster_is_independent_of_learning_order(rng: Random) -> None:
     """The roster is the same for any interleaving of updates, as long as each endpoint's states arrive in order."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -43,7 +44,7 @@ def send_piece(state: EndpointState, receiver: Transfers, budget_bytes: int = BU
     return message.states[0] if message.states else receiver.receive(message.partial_states[0], {}, 0.0)
 
 
-@settings(max_examples=60)
+@settings(max_examples=scale_for_soak(25))
 @given(st.lists(st.dictionaries(st.sampled_from("abcde"), st.none() | TEXTS), min_size=1, max_size=5), st.data())
 def test_pieces_from_peers_with_different_versions_give_exactly_a_state_that_was_sent(
     changes: list[dict[str, str | None]], data: st.DataObject

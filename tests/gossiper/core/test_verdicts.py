@@ -7,6 +7,7 @@ from copy import deepcopy
 from dataclasses import replace
 
 import pytest
+from effort import scale_for_soak
 from engine_cluster import Cluster, make_monitored_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -42,7 +43,7 @@ def get_verdicts(cluster: Cluster, endpoint: str) -> set[int]:
 # -- merging -----------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=8))
 def test_highest_verdict_wins_and_never_marks_a_live_member_down(verdicts: list[int]) -> None:
     node = StateDriver(follows_verdicts=True)

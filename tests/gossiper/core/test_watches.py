@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from state_driver import GENERATION, EngineDriver, build_sender
@@ -97,7 +98,7 @@ def test_streams_from_members_that_watch_nobody_are_bounded() -> None:
     assert len(node.watched) == WATCHES_MAX
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.sampled_from([1, 3, 8, 20]), st.lists(st.tuples(st.integers(0, 2), st.floats(0, 1.5)), max_size=80))
 def test_report_one_equals_report(size: int, arrivals: list[tuple[int, float]]) -> None:
     scalar, vector = (ArrivalWindows(size=size, first_interval_seconds=1, interval_seconds_max=2) for _ in range(2))
@@ -110,7 +111,7 @@ def test_report_one_equals_report(size: int, arrivals: list[tuple[int, float]]) 
         np.testing.assert_array_equal(getattr(scalar, method)(slots), getattr(vector, method)(slots))
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.integers(1, 5000), st.lists(st.tuples(st.integers(1, 70), st.floats(0, 100)), max_size=30))
 def test_estimate_heartbeat_time_equals_its_vector_version(interval_ms: int, steps: list[tuple[int, float]]) -> None:
     table = EndpointTable()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import cache
 
 import members
 import pytest
@@ -26,6 +27,7 @@ def _with_and_without_tls(request: pytest.FixtureRequest, monkeypatch: pytest.Mo
 both_modes = pytest.mark.usefixtures("_with_and_without_tls")
 
 
+@cache
 def build_routes(tag: str) -> dict[str, str]:
     """Return 200 kB of values in which no piece equals another."""
     return {f"routes{n}": "".join(f"{tag}{n}.{i}é" for i in range(2500))[:13_500] for n in range(13)}

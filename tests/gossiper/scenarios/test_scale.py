@@ -7,6 +7,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from effort import add_for_soak
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
@@ -108,8 +109,10 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
     await kill_all(cluster)
 
 
-@pytest.mark.parametrize("direction", ["both", "out", "in"])
-@pytest.mark.parametrize("minority_size", [1, 4])
+@pytest.mark.parametrize(
+    ("minority_size", "direction"),
+    [(1, "in"), (4, "out"), (4, "both"), *add_for_soak((1, "out"), (1, "both"), (4, "in"))],
+)
 @cluster_of(0, data_dir=None)
 async def test_convictions_from_across_a_partition_do_not_take_effect(
     cluster: Members, minority_size: int, direction: str

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -21,7 +22,7 @@ COLUMNS = st.one_of(
 ).map(lambda data: np.frombuffer(data, dtype=np.uint8))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(COLUMNS)
 def test_columns_round_trip(column: NDArray[np.uint8]) -> None:
     alphabet, rice, bits = pack(column)
@@ -32,7 +33,7 @@ def test_columns_round_trip(column: NDArray[np.uint8]) -> None:
     assert pack(unpacked) == (alphabet, rice, bits)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(
     st.binary(max_size=20), st.integers(0, 2**32 - 1) | st.integers(0, 5), st.binary(max_size=60), st.integers(1, 99)
 )

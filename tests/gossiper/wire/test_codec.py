@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -238,7 +239,7 @@ def mutated_messages(draw: st.DrawFn) -> tuple[type[Message], bytes]:
 # -- properties --------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scale_for_soak(50), deadline=None)
 @given(MESSAGES)
 def test_messages_round_trip_with_a_deterministic_encoding(message: Message) -> None:
     data = codec.encode(message)
@@ -247,7 +248,7 @@ def test_messages_round_trip_with_a_deterministic_encoding(message: Message) -> 
     assert codec.encode(decoded) == data
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(mutated_messages())
 def test_mutated_bytes_are_valid_or_rejected_with_a_known_reason(case: tuple[type[Message], bytes]) -> None:
     kind, data = case

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -112,7 +113,7 @@ def make_ack(reply: CompactAnswer) -> GossipDigestAck:
     return GossipDigestAck(SENDER, AS_OF_MS, no_digests, no_digests, (), 3, reply)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scale_for_soak(50), deadline=None)
 @given(digests_with_replies())
 def test_compact_messages_round_trip(case: tuple[CompactDigests, CompactAnswer]) -> None:
     digests, reply = case
@@ -146,7 +147,7 @@ def mutations(draw: st.DrawFn, data: bytes) -> bytes:
     return bytes(mutated)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.data())
 def test_mutated_bytes_are_valid_or_rejected(data: st.DataObject) -> None:
     digests, reply = data.draw(digests_with_replies())
