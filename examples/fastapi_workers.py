@@ -1,6 +1,11 @@
-"""Keeps counters without a database. Each key is owned by one worker, and any worker can accept a request for it.
+"""Keeps in-memory counters in FastAPI workers. Each worker forwards a request to the worker that owns its key.
 
-Start it with `uvicorn fastapi_workers:app --workers 4`, then run `curl -X POST localhost:8000/counters/apples`.
+The counters of a worker are lost when it exits. Run these commands in this directory, in two terminals:
+
+    pip install fastapi httpx uvicorn
+    uvicorn fastapi_workers:app --workers 4
+
+    curl -X POST localhost:8000/counters/apples
 """
 
 import asyncio

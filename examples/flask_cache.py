@@ -1,6 +1,12 @@
-"""Keeps a cache in each worker, and invalidates an entry in all of them when one worker changes it.
+"""Keeps a cache in each Flask worker, and broadcasts an invalidation when one worker changes an entry.
 
-Run `gunicorn --workers 4 --threads 8 flask_cache:app` in this directory, so that gunicorn finds gunicorn.conf.py.
+Run these commands in two terminals. Start gunicorn in this directory, so that it finds gunicorn.conf.py.
+
+    pip install flask gunicorn
+    gunicorn --workers 4 --threads 8 flask_cache:app
+
+    curl -X PUT localhost:8000/prices/tea -d 3
+    curl localhost:8000/prices/tea
 """
 
 import os

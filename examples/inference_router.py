@@ -1,7 +1,11 @@
 """Routes each conversation to one inference server, and skips servers that are hung, draining or down.
 
-uvicorn inference_router:app --port 8000
-curl -X POST localhost:8000/llama/conversation-7 -H 'content-type: application/json' -d '"Hello"'
+Start one or more instances of inference_server.py first. Then run these commands in this directory, in two terminals:
+
+    pip install fastapi httpx uvicorn
+    uvicorn inference_router:app --port 8000
+
+    curl -X POST localhost:8000/llama/conversation-7 -H 'content-type: application/json' -d '"Hello"'
 """
 
 from collections.abc import AsyncIterator

@@ -1,6 +1,9 @@
-"""Runs an inference server that publishes its health, so that inference_router.py knows whether to send it requests.
+"""Runs an inference server that publishes its model, URL and health for inference_router.py.
 
-GOSSIPER_METADATA=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
+Start each server in this directory, with its own port:
+
+    pip install fastapi uvicorn
+    GOSSIPER_METADATA=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
 """
 
 import asyncio
@@ -43,5 +46,5 @@ async def generate(prompt: str = Body()) -> dict[str, str]:
 
 @app.post("/drain")
 async def drain() -> None:
-    """Tell routers to send no new requests. Call this a few seconds before you stop the server."""
+    """Stop routers from sending new requests. Call this a few seconds before you stop the server."""
     gossiper.set_health(serving=False, reason="draining")

@@ -1,6 +1,6 @@
 """Runs workers that share a job queue. The leader schedules the jobs, and another worker takes over if it exits.
 
-Start several instances with `python worker_fleet.py jobs.db`.
+Run `python worker_fleet.py jobs.db` in several terminals, and stop any of them with Ctrl-C.
 """
 
 import json
