@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx
 import pytest
-from example_programs import CLIENT, EXAMPLES, Programs, request_json
+from example_programs import CLIENT, Programs, request_json
 
 from gossiper import GossipConfig, Gossiper
 
@@ -124,19 +124,6 @@ def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: E
             worker.process.terminate()
         assert {worker.process.wait(30) for worker in fleet} == {0}
         eventually(lambda: g.leader("scheduler") is None, "all workers have announced their shutdown")
-
-
-def test_documented_multiprocessing_example_forms_a_cluster(
-    programs: Programs, eventually: Eventually, tmp_path: Path
-) -> None:
-    text = (EXAMPLES.parent / "docs/in-a-web-service.md").read_text()
-    (block,) = (block for block in re.findall(r"(?s)```python\n(.*?)```", text) if "import multiprocessing" in block)
-    (tmp_path / "fleet.py").write_text(block.replace("GossipConfig(", "GossipConfig.from_env("))
-    parent = programs.start("fleet", "-m", "fleet")
-    pairs = 3 * 2
-    eventually(
-        lambda: len(set(re.findall(r".* sees .*", parent.log))) == pairs, "all processes have discovered each other"
-    )
 
 
 HANGING_SERVER_SOURCE = """

@@ -8,10 +8,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from effort import scale_for_soak
 from engine_cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pages import find_example
 
 from gossiper import AsyncGossiper, Liveness, NotRunningError, PublishError, Query, QueryAnswer, UserEvent
 from gossiper.core.dissemination.replay import REPLAY_WINDOW, ReplayWindows
@@ -58,7 +58,7 @@ def broadcast(cluster: Cluster, endpoint: str, name: str) -> UserEvent:
 # -- at-most-once delivery --------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([A, B]), st.integers(1, 3), st.integers(1, 3 * REPLAY_WINDOW)), max_size=60))
 def test_duplicates_are_dropped_and_recent_events_are_accepted(arrivals: list[tuple[str, int, int]]) -> None:
     windows, accepted = ReplayWindows(), set[tuple[str, int, int]]()
@@ -94,7 +94,7 @@ class ReorderingCluster(Cluster):
             super()._deliver(source, send)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(scale_for_soak(2)))
 def test_events_are_delivered_once_with_increasing_lamport_times_despite_reordering(seed: int) -> None:
     cluster = make_converged_cluster(12, cluster_class=ReorderingCluster, seed=seed)
     rng = Random(seed)
@@ -414,22 +414,3 @@ def test_invalid_or_late_calls_are_rejected() -> None:
                 node.query("x")
 
     run(scenario())
-
-
-def test_documented_example_broadcasts_and_queries(capsys: pytest.CaptureFixture[str]) -> None:
-    namespace: dict[str, Any] = {}
-    exec(find_example("in-a-web-service.md", "UserEvent("), namespace)
-
-    async def scenario() -> None:
-        async with MemoryCluster(metadata={"role": "worker"}) as cluster:
-            tasks = [asyncio.create_task(namespace["serve"](await cluster.start_node())) for _ in range(3)]
-            await cluster.converged()
-            await namespace["deploy"](cluster.nodes[0])
-        await asyncio.gather(*tasks)
-
-    run(scenario())
-    out = capsys.readouterr().out
-    endpoints = [f"10.0.0.{n}:7000" for n in (1, 2, 3)]
-    assert [f"{endpoint} is told by {endpoints[0]} to run v42\n" in out for endpoint in endpoints] == [True] * 3
-    assert [f"{endpoint} has 120 GB\n" in out for endpoint in endpoints] == [True] * 3
-    assert out.endswith("no answer from ()\n")

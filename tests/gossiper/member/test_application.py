@@ -380,16 +380,6 @@ def test_help_shows_every_setting() -> None:
     assert [field.name for field in dataclasses.fields(GossipConfig) if f" {field.name}: " not in text] == []
 
 
-def test_web_service_guide_uses_only_existing_api() -> None:
-    text = (Path(__file__).resolve().parents[3] / "docs/in-a-web-service.md").read_text()
-    for method_name in re.findall(r"\bg\.(\w+)", text) + re.findall(r"`(\w+)\(\)`", text):
-        assert hasattr(Gossiper, method_name), method_name
-    for attribute in re.findall(r"`member\.(\w+)", text):
-        assert hasattr(EndpointView, attribute), attribute
-    for block in re.findall(r"(?s)```python\n(.*?)```", text):
-        compile(block, "docs/in-a-web-service.md", "exec")
-
-
 def test_running_member_announces_its_shutdown_at_interpreter_exit(observer: Gossiper) -> None:
     program = f"""
 import sys

@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from page_scripts import find_sessions
+from pages import assert_output_matches
 
 from gossiper import AsyncGossiper, ConfigError, EndpointRestarted, LifecycleError, LocalStateError, NotRunningError
 from gossiper.core.versions import GENERATION_STEP, Now
@@ -28,14 +30,17 @@ EXAMPLE_FILES = dict(re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", DO
 ASYNCIO_AUTO_OPTIONS = ["-o", "asyncio_mode=auto", "-o", "asyncio_default_fixture_loop_scope=function"]
 
 
-@pytest.mark.parametrize("plugins", [ASYNCIO_AUTO_OPTIONS, ["-p", "no:asyncio"]], ids=["auto", "without"])
-def test_documented_example_passes(tmp_path: Path, plugins: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("step", "plugins"), [(0, ASYNCIO_AUTO_OPTIONS), (1, ["-p", "no:asyncio"])], ids=["auto", "without"]
+)
+def test_documented_example_passes(tmp_path: Path, step: int, plugins: list[str]) -> None:
+    command, documented = find_sessions("testing.md")[step]
     assert set(EXAMPLE_FILES) == {"conftest.py", "leader.py", "test_leader.py", "test_report.py"}
     for name, text in EXAMPLE_FILES.items():
         (tmp_path / name).write_text(text)
-    options = ["-q", "-p", "no:cacheprovider", "-p", "no:randomly", "-W", "error", "--rootdir", str(tmp_path)]
+    options = ["-p", "no:cacheprovider", "-p", "no:randomly", "-W", "error", "--rootdir", str(tmp_path)]
     completed = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, *plugins, str(tmp_path)],
+        [sys.executable, "-m", *command.split(), *options, *plugins],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), str(tmp_path)])},
         capture_output=True,
@@ -44,7 +49,7 @@ def test_documented_example_passes(tmp_path: Path, plugins: list[str]) -> None:
         check=False,
     )
     assert completed.returncode == 0, completed.stdout + completed.stderr
-    assert "2 passed" in completed.stdout
+    assert_output_matches(documented, completed.stdout)
 
 
 def test_documented_methods_exist() -> None:

@@ -1,0 +1,109 @@
+"""Runs the programs in docs/in-a-web-service.md, with other ports and a shorter gossip interval."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from example_programs import Programs, request_json
+from page_scripts import Scripts, find_commands, find_files, find_sessions, wait_for_output
+from pages import assert_output_matches, read_page
+
+from gossiper import EndpointView, Gossiper
+from gossiper_tools.nodetool.main import main as nodetool
+
+PAGE = "in-a-web-service.md"
+OUTPUTS = dict(find_sessions(PAGE))
+
+
+@pytest.fixture
+def programs(tmp_path: Path) -> Iterator[Programs]:
+    for name, source in find_files(PAGE).items():
+        (tmp_path / name).write_text(source)
+    with ExitStack() as exit_stack:
+        yield Programs(tmp_path, exit_stack)
+
+
+def find_command(program: str, replacements: dict[str, str]) -> list[str]:
+    """Return the arguments of ``python`` that run the page's command for ``program``, with patterns replaced."""
+    (command,) = (line for line in find_commands(PAGE) if line.startswith(f"{program} "))
+    for pattern, replacement in replacements.items():
+        command = re.sub(pattern, replacement, command)
+    return ["-m", *shlex.split(command)]
+
+
+def wait_for_members(documented_port: int, port: int) -> list[str]:
+    """Wait until the server returns what the page's ``curl`` command shows, and return those endpoints."""
+    members: list[str] = []
+
+    def fetch() -> str:
+        members[:] = request_json("GET", f"http://127.0.0.1:{port}/members") or []
+        return json.dumps(members, separators=(",", ":"))
+
+    wait_for_output(OUTPUTS[f"curl http://127.0.0.1:{documented_port}/members"], fetch)
+    return members
+
+
+@pytest.mark.process
+def test_fastapi_workers_are_members_that_nodetool_lists(
+    programs: Programs, capsys: pytest.CaptureFixture[str]
+) -> None:
+    port, admin_port = programs.port(), str(programs.port())
+    programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
+    seed = wait_for_members(8000, port)[0]
+    programs.start("standalone", *find_command("gossiper", {"7299": admin_port, r"--seed \S+": f"--seed {seed}"}))
+
+    def run_status() -> str:
+        nodetool(["-p", admin_port, "status"])
+        return capsys.readouterr().out
+
+    wait_for_output(OUTPUTS["nodetool -p 7299 status"], run_status)
+
+
+@pytest.mark.process
+def test_flask_workers_are_members(programs: Programs, tmp_path: Path) -> None:
+    port = programs.port()
+    command = find_command("gunicorn", {"8001": str(port)})
+    programs.start("gunicorn", *command, "--config", str(tmp_path / "gunicorn.conf.py"))
+    wait_for_members(8001, port)
+
+
+@pytest.mark.process
+def test_children_of_multiprocessing_form_a_cluster(programs: Programs, tmp_path: Path) -> None:
+    parent = programs.start("pool", str(tmp_path / "pool.py"), PYTHONUNBUFFERED="")
+    assert parent.process.wait(60) == 0
+    assert "Traceback" not in parent.log
+    # gRPC logs an error when both children try the same port.
+    assert_output_matches(OUTPUTS["python pool.py"], "\n".join(re.findall(r"(?m)^127\..*", parent.log)))
+
+
+def test_agent_receives_the_event_and_answers_the_query(
+    monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
+) -> None:
+    with ExitStack() as exit_stack:
+        scripts = Scripts(PAGE, monkeypatch, exit_stack)
+        agent = scripts.start("agent.py")
+        wait_for_output(OUTPUTS["python deploy.py"], lambda: scripts.run("deploy.py"))
+        eventually(lambda: OUTPUTS["python agent.py"] in agent.output, "the agent has received the event")
+
+
+def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+    for line in find_commands(PAGE):
+        if line.startswith("export "):
+            monkeypatch.setenv(*line.removeprefix("export ").split("="))
+    config = Gossiper("shop").config  # It is never started, so nothing is sent to these addresses.
+    assert config.listen in config.seeds
+    assert len(config.seeds) == 2
+
+
+def test_text_mentions_only_existing_methods_and_attributes() -> None:
+    text = read_page(PAGE) + read_page("metadata.md")
+    for name in re.findall(r"\bg\.(\w+)\(", text) + re.findall(r"`(\w+)\(\)`", text):
+        assert hasattr(Gossiper, name), name
+    for name in re.findall(r"`member\.(\w+)", text):
+        assert hasattr(EndpointView, name), name
