@@ -9,7 +9,7 @@ Durations and sizes are plain numbers, with the unit in the name of the setting.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -91,7 +91,7 @@ class KvStoreConfig:
         tls: The directory that holds the node certificate, as created by ``gossiper tls node``. If None, traffic is
             not encrypted.
         tls_optional: Whether to allow plaintext connections too, while a running cluster migrates to TLS.
-        tls_roles: The roles of certificates whose URIs another tool chose, as ``URI=CLUSTER/ROLE`` entries.
+        tls_roles: The roles of certificates that were issued by another tool, as ``URI=CLUSTER/ROLE`` entries.
         repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
         repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
         repair_bytes_per_second: The maximum rate at which repairs stream data, or 0 for no limit.
@@ -161,7 +161,7 @@ class KvStoreConfig:
     )
     tls_optional: bool = _setting(False, "", "Also allow plaintext, while a running cluster migrates to TLS.")
     tls_roles: tuple[str, ...] = _setting(
-        (), "URI=CLUSTER/ROLE,...", "Roles of SPIFFE ids that another tool chose. Ids that are not listed get no role."
+        (), "URI=CLUSTER/ROLE,...", "Roles for SPIFFE ids issued by another tool. Ids that are not listed get no role."
     )
     repair_period_seconds: float = _setting(
         REPAIR_PERIOD_SECONDS, "SECONDS", "Time between scheduled repairs of each range. 0 disables scheduled repairs."
@@ -251,7 +251,7 @@ class KvStoreConfig:
         """Build the configuration of the node's gossiper.
 
         Args:
-            metadata: The values to publish at startup.
+            metadata: The values to publish at startup, in addition to the ``metadata`` of the ``gossip`` setting.
 
         Returns:
             The gossip settings.
@@ -276,9 +276,17 @@ class KvStoreConfig:
             "replace_needs_majority": not self.replace_without_majority,
             # A node that is down may hold rows that have since been deleted, so only an operator may remove it.
             "forget_seconds": 0,
-            "metadata": metadata or {},
         }
-        return build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
+        settings_by_key = {**origins, "data_dir": "data_dir", "replace_needs_majority": "replace_without_majority"}
+        if errors := [
+            f"gossip: {key}: cannot be set here; "
+            + (f"use the top-level setting {settings_by_key[key]}" if key in settings_by_key else "the store sets it")
+            for key in self.gossip
+            if key in values
+        ]:
+            raise SettingsError(errors)
+        config = build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
+        return replace(config, metadata={**config.metadata, **metadata}) if metadata else config
 
     def repair_config(self) -> RepairConfig:
         """Build the configuration of the node's repair service.

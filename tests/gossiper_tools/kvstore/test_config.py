@@ -29,6 +29,21 @@ def test_options_override_the_file(tmp_path: Path) -> None:
     assert gossip.metadata == {"SCHEMA": "1"}
 
 
+def test_metadata_of_the_gossip_table_is_published(tmp_path: Path) -> None:
+    config = KvStoreConfig(data_dir=tmp_path, gossip={"metadata": {"role": "demo", "SCHEMA": "2"}})
+    assert config.gossip_config(metadata={"SCHEMA": "1"}).metadata == {"role": "demo", "SCHEMA": "1"}
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "advice"),
+    [("tls", "certs", "setting tls"), ("listen", "127.0.0.1:1", "listen_peers"), ("forget_seconds", 60, "the store")],
+)
+def test_gossip_setting_that_would_be_overridden_is_rejected(key: str, value: object, advice: str) -> None:
+    (error,) = collect_errors(None, {"data_dir": "data", "gossip": {key: value}})
+    assert f"{key}: cannot be set" in error
+    assert advice in error
+
+
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(

@@ -136,8 +136,7 @@ async def test_writes_succeed_after_a_clock_jump(tmp_path: Path, hours: int) -> 
 
 
 def test_dead_replica_is_never_forgotten_by_a_timer(tmp_path: Path) -> None:
-    for gossip_settings in ({}, {"forget_seconds": 60.0}):
-        assert make_config(tmp_path, gossip=gossip_settings).gossip_config().forget_seconds == 0
+    assert make_config(tmp_path).gossip_config().forget_seconds == 0
 
 
 async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
