@@ -10,7 +10,7 @@ authentication, even if the member uses TLS. Wherever it is mounted, it rejects 
 and those in the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
-``/``          the live status page
+``/``          the live status page, with the members, the leaders and the recent events
 ``/live``      the page's data as server-sent events; each open connection occupies one thread
 ``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``, which must be in the member's cluster view
 ``/metrics``   Prometheus metrics
@@ -31,13 +31,15 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL
-from gossiper.core.events import EndpointView, Event
+from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL, ApplicationState
+from gossiper.core.events import EndpointView
+from gossiper.core.leadership import ROLE_KEY
 from gossiper.core.messages import Liveness
+from gossiper.core.roles import is_valid_role, parse_role_numbers
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
-from gossiper.member.reports import event_to_dict
+from gossiper.member.history import EventHistory
 from peerkit.http import SECURITY_HEADERS, RequestGuard, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -58,14 +60,18 @@ _STALE_REFRESH_FACTOR: Final = 0.25
 _REPAIRS_REFRESH_SECONDS: Final = 3.0
 #: The interval at which the partitions are refreshed. Unlike the repair status, they require no calls to peers.
 _RING_REFRESH_SECONDS: Final = 0.5
-#: The width of explanations in columns, which fits half of the screen.
+#: The longest gap between two refreshes of the partitions across which a change is still recorded as an event. They
+#: are refreshed only while a page is open, so the time of an older change is unknown.
+_HANDOFF_GAP_SECONDS_MAX: Final = 10.0
+#: The width of explanations in columns, which fits the list of members.
 _EXPLANATION_WIDTH: Final = 76
 
 
 class WebPage(RequestGuard):
     """A WSGI application that serves a member's status page, metrics and health checks.
 
-    It can be created before the member has started.
+    It can be created before the member has started. From its creation, it keeps the last 250 events in memory, so that
+    every visitor sees them.
 
     Args:
         member: The member whose view of the cluster is shown.
@@ -88,7 +94,12 @@ class WebPage(RequestGuard):
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
         self._views_cache = _BackgroundCache(self._query_views)
         self._repairs_cache = _BackgroundCache(repairs)
-        self._ring_cache = _BackgroundCache(ring)
+        self._ring_cache = _BackgroundCache(lambda: self._record_handoffs(ring()))
+        self._handoff_states: dict[str, str] = {}
+        self._handoffs_read_at = float("-inf")
+        self._history = EventHistory()
+        runner = self._member._runner  # noqa: SLF001 - the same member
+        runner.access.run_between_changes(lambda: runner.subscribe(self._history))
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
@@ -161,7 +172,7 @@ class WebPage(RequestGuard):
         return self._stream_updates(events.batch)
 
     def _stream_updates(self, next_batch: Callable[[float], list[Any] | None]) -> Iterator[bytes]:
-        """Yield server-sent events: the full state first, then every change until the member stops."""
+        """Yield server-sent events: all parts of the page, then each part that changes, until the member stops."""
         last_sent: dict[str, str] = {}
         events: list[Any] | None = []
         while events is not None:
@@ -174,13 +185,14 @@ class WebPage(RequestGuard):
                 ),
                 "repairs": self._repairs_cache.get_json(_REPAIRS_REFRESH_SECONDS),
                 "ring": self._ring_cache.get_json(_RING_REFRESH_SECONDS),
+                # Sending the whole history means that a client that reconnects neither misses nor repeats an event.
+                "events": json.dumps(self._history.list_events()),
             }
             changed_parts = {name: text for name, text in parts.items() if last_sent.get(name) != text}
             last_sent |= changed_parts
-            now = time.time()
-            lines = [json.dumps({"time": now, **_describe_event(event)}) for event in events]
-            messages = [*changed_parts.items(), *(("event", line) for line in lines)]
-            yield "".join(f"event: {name}\ndata: {text}\n\n" for name, text in messages).encode() or b":\n\n"
+            yield (
+                "".join(f"event: {name}\ndata: {text}\n\n" for name, text in changed_parts.items()).encode() or b":\n\n"
+            )
             events = next_batch(_KEEPALIVE_SECONDS)
             if events:
                 time.sleep(_BATCH_DELAY_SECONDS)
@@ -195,6 +207,7 @@ class WebPage(RequestGuard):
             "tls_optional": [
                 view.endpoint for view in members if TLS_OPTIONAL in (view.get("CAPABILITIES") or "").split(",")
             ],
+            "leaders": self._describe_leaders(members),
             "members": [
                 {
                     "endpoint": view.endpoint,
@@ -208,6 +221,30 @@ class WebPage(RequestGuard):
                 for view in members
             ],
         }
+
+    def _describe_leaders(self, members: Sequence[EndpointView]) -> list[dict[str, object]]:
+        """Return each role that has a candidate, with its leader and token, which are None if it is vacant."""
+        roles = {
+            role
+            for view in members
+            for role in (view.get(ROLE_KEY) or "", *parse_role_numbers(view.get(ApplicationState.LEADERSHIP)))
+            if is_valid_role(role)
+        }
+        leaders = {role: self._node.leader(role) for role in sorted(roles)}
+        return [
+            {"role": role, "endpoint": leader and leader.endpoint, "token": leader and leader.token}
+            for role, leader in leaders.items()
+        ]
+
+    def _record_handoffs(self, ring: Any) -> object:
+        """Add an event for each member whose handoff state differs from the previous call, and return ``ring``."""
+        states = {holder["endpoint"]: holder["state"] for holder in ring["members"]} if ring else {}
+        if time.monotonic() - self._handoffs_read_at < _HANDOFF_GAP_SECONDS_MAX:
+            for endpoint, state in states.items():
+                if state != self._handoff_states.get(endpoint, "normal"):
+                    self._history.add({"event": "handoff", "endpoint": endpoint, "state": state})
+        self._handoff_states, self._handoffs_read_at = states, time.monotonic()
+        return ring
 
     def _query_views(self) -> object:
         """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
@@ -255,11 +292,6 @@ class _BackgroundCache:
         finally:
             self._refreshed_at = time.monotonic()
             self._is_refreshing = False
-
-
-def _describe_event(event: Event) -> dict[str, object]:
-    """Return the fields of an event, without the payload of a user event or query, which is application data."""
-    return {key: value for key, value in event_to_dict(event).items() if key != "payload"}
 
 
 def page(control: object = None) -> str:

@@ -15,6 +15,7 @@ from members import Members, cluster_of
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.dissemination.peer_views import decode_view, encode_view
 from gossiper.core.messages import Liveness, PeerView
+from gossiper.member import history
 from gossiper.metrics import TEXTS
 from gossiper.web import WebPage, page
 from peerkit.http import WebListener
@@ -73,16 +74,16 @@ def test_page_serves_live_events_explanations_and_health_checks() -> None:
             role: object = None
             while not (first_event and role):
                 name, data = next(live)
-                if name == "event":
-                    first_event = first_event or data
+                if name == "events" and isinstance(data, list) and data:
+                    first_event = data[-1]
                 elif name == "members" and isinstance(data, dict):
                     role = next(filter(None, (member["values"].get("role") for member in data["members"])), role)
             assert isinstance(first_event, dict)
             assert (first_event["event"], first_event["endpoint"]) == ("joined", second.endpoint)
             assert role == hostile_value
-        dead = next(data for name, data in live if name == "event" and "dead" in str(data))
-        assert isinstance(dead, dict)
-        assert dead["reason"] == "shutdown"
+        events = next(data for name, data in live if name == "events" and "'dead'" in str(data))
+        assert isinstance(events, list)
+        assert [event["reason"] for event in events if event["event"] == "dead"] == ["shutdown"]
         live.close()  # type: ignore[attr-defined]
 
         status, text = browser.get(f"/why?endpoint={second.endpoint}")
@@ -144,6 +145,26 @@ def test_page_loads_no_external_resources() -> None:
     text = page({"token": "</script>"})
     assert "</script>" not in text[text.index("const CONTROL") :].partition("\n")[0]
     assert not re.findall(r"https?://|src=|@import|innerHTML|url\(", text)
+
+
+@cluster_of(2)
+async def test_busy_application_cannot_push_a_failure_out_of_the_bounded_history(cluster: Members) -> None:
+    observer, victim = cluster.nodes
+    recorded = WebPage(observer)._history
+    await cluster.crash(victim)
+    await asyncio.sleep(10)
+    for number in range(history.APPLICATION_EVENTS_MAX + 1):
+        await observer.publish({f"key{key}": f"{number:<1000}" for key in range(history.KEYS_PER_EVENT_MAX + 2)})
+        await observer.publish({"LOAD": str(number), "kvstore.checkpoint": str(number)})
+    events = recorded.list_events()
+    changes = [event for event in events if event["event"] == "changed"]
+    assert [event["endpoint"] for event in events if event["event"] == "dead"] == [victim.endpoint]
+    assert [int(event["values"]["key0"][:3]) for event in changes] == [*range(history.APPLICATION_EVENTS_MAX, 0, -1)]
+    assert (changes[0]["omitted"], len(changes[0]["values"]["key0"])) == (2, history.VALUE_CHARS_MAX + 1)
+
+    for _ in range(history.CLUSTER_EVENTS_MAX):
+        recorded.add({"event": "handoff"})
+    assert len(recorded.list_events()) == history.CLUSTER_EVENTS_MAX + history.APPLICATION_EVENTS_MAX
 
 
 @cluster_of(5)

@@ -159,7 +159,7 @@ def test_page_discloses_no_event_payloads(secure_page: tuple[Gossiper, str]) -> 
     with closing(request(address, "/live")) as response:
         member.broadcast("rotate", b"the new password")
         line = next(line for line in response if b"rotate" in line)
-    assert json.loads(line.removeprefix(b"data: "))["name"] == "rotate"
+    assert json.loads(line.removeprefix(b"data: "))[0]["name"] == "rotate"
     assert b"password" not in line
 
 

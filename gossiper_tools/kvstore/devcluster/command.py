@@ -31,9 +31,12 @@ from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
 _POLL_INTERVAL_SECONDS: Final = 0.1
+#: The settings that make every node a candidate for a role, so that the page has a leader to show. The store itself has
+#: no leader and ignores the role.
+_DEMO_ROLE_SETTINGS: Final = '[gossip.metadata]\nrole = "demo"\n'
 #: The confirmation that is printed after each action.
 _ACTION_CONFIRMATIONS: Final = {
-    "start": "started",
+    "start": "is starting; when it is up, run `nodetool repair` to send it the writes it missed",
     "pause": "paused",
     "resume": "resumed",
     "cut off": "is cut off from its peers",
@@ -68,6 +71,8 @@ def run_cluster(
     def run() -> int:
         for node in cluster:
             node.check_unused()
+        for node in cluster:
+            _configure_demo_role(node)
         if secure:
             configure_tls(cluster, data_dir / "tls", str(settings["cluster_name"]))
         start_cluster(cluster)
@@ -84,6 +89,20 @@ def run_cluster(
         return 0
     finally:
         stop_cluster(cluster)
+
+
+def _configure_demo_role(node: LocalNode) -> None:
+    """Give ``node`` a settings file that makes it a candidate for the role "demo".
+
+    Raises:
+        ChildError: The file cannot be written.
+    """
+    path = node.settings["config"] = node.directory.absolute() / "demo-role.toml"
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(_DEMO_ROLE_SETTINGS)
+    except OSError as error:
+        raise ChildError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _choose_ports(number: int, base_port: int | None) -> tuple[int, ...]:
@@ -132,8 +151,7 @@ def _read_commands(page: ClusterPage) -> None:
                 if line.strip():
                     page.perform_action(name, action)
                     if action != "kill":  # A kill is reported when the process exits.
-                        hint = "; run `nodetool repair` to send it the writes it missed" if action == "start" else ""
-                        click.echo(f"{name} {_ACTION_CONFIRMATIONS[action]}{hint}", err=True)
+                        click.echo(f"{name} {_ACTION_CONFIRMATIONS[action]}", err=True)
             except (ValueError, ChildError, OSError) as error:
                 click.echo(str(error), err=True)
 

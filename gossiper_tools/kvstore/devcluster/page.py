@@ -1,7 +1,8 @@
 """The web page of a local cluster: a node's status page with added buttons to kill, pause, cut off and start nodes.
 
-The page shows the view of one running node, and switches to another node if that one fails. To prevent cross-site
-request forgery, each action must include a token that is embedded in the page and that other sites cannot read.
+The page shows the view and the event history of the node that has run undisturbed for the longest time, because that
+node has the most complete history. To prevent cross-site request forgery, each action must include a token that is
+embedded in the page and that other sites cannot read.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ class ClusterPage:
         self._nodes = {node.name: node for node in nodes}
         self._paused_nodes: set[str] = set()
         self._cut_off_nodes: set[str] = set()
+        self._disturbed_at = dict.fromkeys(self._nodes, float("-inf"))
         self._token = secrets.token_urlsafe()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -73,6 +75,7 @@ class ClusterPage:
         if action not in self.list_actions(name):
             raise ValueError(f"cannot {action} {name} now; available actions: {', '.join(self.list_actions(name))}")
         node = self._nodes[name]
+        self._disturbed_at[name] = time.monotonic()
         if action == "start":
             node.start(wait=False)
         elif action == "kill":
@@ -109,8 +112,9 @@ class ClusterPage:
     # --- Proxying to the nodes ---
 
     def _iter_web_addresses(self) -> Iterator[str]:
-        """Yield the web addresses of the nodes that can respond, with isolated nodes last."""
-        for name, node in sorted(self._nodes.items(), key=lambda item: item[0] in self._cut_off_nodes):
+        """Yield the web addresses of the nodes that can respond, least recently disturbed first and isolated last."""
+        for name in sorted(self._nodes, key=lambda name: (name in self._cut_off_nodes, self._disturbed_at[name])):
+            node = self._nodes[name]
             try:
                 if name not in self._paused_nodes and node.is_ready():
                     yield str(node.ready["web"])
@@ -147,7 +151,9 @@ class ClusterPage:
         return f"event: nodes\ndata: {self._encode_node_states()}\n\n".encode()
 
     def _relay_events(self, address: str) -> Iterator[bytes]:
-        last_event = b""
+        """Relay the events of the node at ``address`` until it fails, or until an action makes another preferable."""
+        last_event = self._build_nodes_event()
+        yield last_event
         with closing(http.client.HTTPConnection(address, timeout=_READ_TIMEOUT_SECONDS)) as connection:
             connection.request("GET", "/live")
             response = connection.getresponse()
@@ -161,3 +167,5 @@ class ClusterPage:
                 if (event := self._build_nodes_event()) != last_event:
                     last_event = event
                     yield event
+                    if address != next(self._iter_web_addresses(), None):
+                        return

@@ -31,7 +31,7 @@ def local_cluster() -> Iterator[str]:
 @pytest.mark.process
 @needs_chromium
 @pytest.mark.timeout(240)
-def test_every_button_works_by_keyboard_on_a_phone_screen() -> None:
+def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader() -> None:
     with local_cluster() as address, open_in_browser(address, viewport={"width": 390, "height": 844}) as page:
         counts = page.get_by_role("status")
 
@@ -40,18 +40,28 @@ def test_every_button_works_by_keyboard_on_a_phone_screen() -> None:
             expect(counts).to_have_text(re.compile(expected_status))
 
         expect(counts).to_have_text(re.compile("^3 alive"))
-        press("kill", "node2", "1 down")
+        leader = page.locator("#leader-rows b")
+        old_leader, old_token = leader.inner_text(), int(page.locator("#leader-rows td").last.inner_text())
+        press("kill", old_leader, "1 down")
+        expect(leader).to_have_text(re.compile(f"^(?!{old_leader})node"))
+        assert int(page.locator("#leader-rows td").last.inner_text()) > old_token
         expect(page.locator("p.why", has_text="connection refused")).to_be_visible()
-        expect(page.get_by_role("button", name="start node2")).to_be_focused()
-        press("start", "node2", "^3 alive")
+        expect(page.get_by_role("button", name=f"start {old_leader}")).to_be_focused()
+        press("start", old_leader, "^3 alive")
         press("pause", "node3", "1 down")
         expect(page.get_by_text(re.compile("node3 is down .* all others"))).to_be_visible()
         press("resume", "node3", "^3 alive")
         press("cut off", "node3", "1 down")
         press("heal", "node3", "^3 alive")
-        press("kill", "node1", "1 down")  # Until now, the page has shown this node's view.
-        expect(page.get_by_text(re.compile("as seen by node[23]"))).to_be_visible()
+        press("kill", "node1", "1 down")
+        expect(page.get_by_text("as seen by node2")).to_be_visible()
 
         page.get_by_role("img").press("ArrowDown")
         expect(page.get_by_text(re.compile("^node2 sees node1 as down$"))).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") == 390, "the page must fit the screen"
+
+        # The restarted node has no history, so a reload must not switch back to it.
+        press("start", "node1", "^3 alive")
+        page.reload()
+        expect(page.locator("#events")).to_contain_text("node1 is down")
+        expect(page.locator("#events")).to_contain_text("node3 is down")

@@ -1,0 +1,66 @@
+"""A bounded history of recent events, which the status page shows to every visitor."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import deque
+from typing import Any, Final
+
+from gossiper.core.application_states import ABSENT_MEMBERS_KEY, ApplicationState
+from gossiper.core.events import Event, StateChanged
+from gossiper.core.messages import Query, UserEvent
+from gossiper.member.reports import event_to_dict
+
+#: The number of membership and leadership events that are kept.
+CLUSTER_EVENTS_MAX: Final = 200
+#: The number of published values, user events and queries that are kept. They have their own limit, so that a busy
+#: application cannot push a failure out of the history.
+APPLICATION_EVENTS_MAX: Final = 50
+#: The number of keys that are kept of one change, and the length at which their values are truncated.
+KEYS_PER_EVENT_MAX: Final = 8
+VALUE_CHARS_MAX: Final = 100
+#: The prefixes of the keys that the library and its tools publish for their own use.
+_INTERNAL_PREFIXES: Final = ("kvstore.", "antientropy.", ABSENT_MEMBERS_KEY)
+
+
+class EventHistory:
+    """A subscriber that keeps the most recent events. It has no lock, so a reader cannot block the protocol thread."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._cluster_events: deque[dict[str, Any]] = deque(maxlen=CLUSTER_EVENTS_MAX)
+        self._application_events: deque[dict[str, Any]] = deque(maxlen=APPLICATION_EVENTS_MAX)
+
+    def put(self, event: Event) -> None:
+        """Record an event, unless it only changes values that the library publishes for its own use."""
+        if isinstance(event, StateChanged):
+            if keys := list(filter(_is_shown, event.keys)):
+                values = {key: _truncate(event.new.get(key)) for key in keys[:KEYS_PER_EVENT_MAX]}
+                fields = {"event": "changed", "endpoint": event.endpoint, "values": values}
+                self.add(fields | {"omitted": len(keys) - len(values)}, is_from_application=True)
+            return
+        # The payload of a user event or query is application data, which the page must not disclose.
+        fields = {key: value for key, value in event_to_dict(event).items() if key != "payload"}
+        self.add(fields, is_from_application=isinstance(event, UserEvent | Query))
+
+    def add(self, fields: dict[str, Any], *, is_from_application: bool = False) -> None:
+        """Record an entry with the current time and the next sequence number."""
+        entries = self._application_events if is_from_application else self._cluster_events
+        entries.append({"number": next(self._numbers), "time": time.time(), **fields})
+
+    def close(self) -> None:
+        """Do nothing. The history is created before its member starts, and remains readable after it stops."""
+
+    def list_events(self) -> list[dict[str, Any]]:
+        """Return the recorded events as JSON-compatible dicts, newest first."""
+        entries = [*self._cluster_events.copy(), *self._application_events.copy()]
+        return sorted(entries, key=lambda entry: -entry["number"])
+
+
+def _is_shown(key: str) -> bool:
+    return key == ApplicationState.HEALTH or (key[:1].islower() and not key.startswith(_INTERNAL_PREFIXES))
+
+
+def _truncate(value: str | None) -> str | None:
+    return value if value is None or len(value) <= VALUE_CHARS_MAX else f"{value[:VALUE_CHARS_MAX]}…"

@@ -1,0 +1,128 @@
+"""Tests of an embedded member's status page in a real browser: its layout, its event history and its leaders."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from wsgiref.types import StartResponse, WSGIEnvironment
+
+import pytest
+from browser import needs_chromium, open_in_browser
+from playwright.sync_api import Page, expect
+
+from gossiper.testing import BlockingCluster
+from gossiper.web import WebPage
+from peerkit.http import WebListener
+
+pytestmark = [pytest.mark.process, needs_chromium]
+
+
+@pytest.fixture(scope="module")
+def browser_tab() -> Iterator[Page]:
+    with open_in_browser("about:blank") as page:
+        yield page
+
+
+class Site:
+    """A cluster whose first member serves its page. Setting ``disconnect`` ends one event stream."""
+
+    def __init__(self, cluster: BlockingCluster, page: Page) -> None:
+        self.cluster, self.page = cluster, page
+        self.observer = cluster.start_node()
+        self.disconnect = threading.Event()
+        self._application = WebPage(self.observer)
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        for chunk in self._application(environ, start_response):
+            if environ["PATH_INFO"] != "/live":
+                yield chunk
+            elif self.disconnect.is_set():
+                self.disconnect.clear()
+                return
+            else:
+                yield b"retry: 10\n" + chunk
+
+
+@pytest.fixture
+def site(browser_tab: Page) -> Iterator[Site]:
+    # A busy machine must not cause events of its own, such as a false conviction.
+    with BlockingCluster(interval_seconds=0.1, acceptable_pause_seconds=60) as cluster:
+        site = Site(cluster, browser_tab)
+        with closing(WebListener(site, "0")) as listener:
+            browser_tab.goto(f"http://{listener.address}/")
+            yield site
+            browser_tab.goto("about:blank")
+
+
+def test_events_are_beside_the_members_on_a_desktop_and_below_them_on_a_phone(site: Site) -> None:
+    page = site.page
+    site.cluster.start_node(metadata={"role": "w" * 64, "note": "n" * 500})
+    expect(page.locator("#events")).to_contain_text("became the leader")
+    for width in 1920, 1440, 1024, 390:
+        page.set_viewport_size({"width": width, "height": 900})
+        members, events, matrix = (
+            page.locator(name).evaluate("element => element.getBoundingClientRect().toJSON()")
+            for name in ("#members-section", "#events-section", "#matrix")
+        )
+        assert page.evaluate("document.documentElement.scrollWidth") == width
+        assert members["left"] < 30
+        assert matrix["right"] > width - 30
+        if width > 800:
+            assert events["left"] > members["right"]
+            assert events["top"] <= members["top"]
+        else:
+            assert events["top"] > members["bottom"]
+
+
+def test_events_survive_a_reload_and_a_reconnection_without_duplicates(site: Site) -> None:
+    page, address = site.page, site.page.url
+    broadcasts = page.locator("#events li > span", has_text="broadcast")
+    expected: list[str] = []
+
+    def broadcast(name: str) -> None:
+        site.observer.broadcast(name)
+        expected.insert(0, f"{site.observer.endpoint} broadcast the event {name}")
+
+    broadcast("<b>first</b>")
+    expect(broadcasts).to_have_text(expected)
+
+    with page.expect_request("**/live"):
+        site.disconnect.set()
+        broadcast("during-the-reconnection")
+    expect(broadcasts).to_have_text(expected)
+
+    times = page.locator("#events time").all_inner_texts()
+    page.reload()
+    expect(broadcasts).to_have_text(expected)
+    expect(page.locator("#events time")).to_have_text(times)
+
+    page.goto("about:blank")
+    broadcast("while-no-page-was-open")
+    page.goto(address)
+    expect(broadcasts).to_have_text(expected)
+
+
+def test_page_shows_the_leader_and_token_of_each_role(site: Site) -> None:
+    page, cluster, observer = site.page, site.cluster, site.observer
+    expect(page.locator("#leaders")).to_contain_text("No member is a candidate")
+    cells = page.locator("#leader-rows td")
+    hostile_role = "<img onerror=alert(1)>"
+    first = cluster.start_node(metadata={"role": "web"})
+    other = cluster.start_node()
+    other.run_periodically(hostile_role, lambda _token: None, interval_seconds=3600)
+    cluster.wait_until(lambda: observer.leader("web") and observer.leader(hostile_role))
+
+    def describe(role: str, endpoint: str) -> list[str]:
+        cluster.wait_until(lambda: (leader := observer.leader(role)) and leader.endpoint == endpoint)
+        leader = observer.leader(role)
+        assert leader is not None
+        return [role, endpoint, str(leader.token)]
+
+    other_row = describe(hostile_role, other.endpoint)
+    expect(cells).to_have_text([*other_row, *describe("web", first.endpoint)])
+    cluster.stop(first)
+    expect(cells).to_have_text([*other_row, "web", "no leader", ""])
+    second = cluster.start_node(metadata={"role": "web"})
+    expect(cells).to_have_text([*other_row, *describe("web", second.endpoint)])
+    expect(page.locator("#members summary:has(.badge) b:not(.name)")).to_have_text([other.endpoint, second.endpoint])
