@@ -63,4 +63,4 @@ def test_documented_versions_and_formats_are_current() -> None:
     assert PROTOCOL_VERSION_MIN == PROTOCOL_VERSION
     assert f"only version {PROTOCOL_VERSION} of" in text
     for name in (_IDENTITY_HEADER, STORE_FORMAT.decode(), STORE_FORMAT_V1.decode()):
-        assert f"`{name}`" in text
+        assert f'"{name}"' in text
