@@ -25,7 +25,9 @@ from antientropy.cli.main import main as antientropy
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.nodetool.main import main as nodetool
 
-README = read_page("README.md")
+#: The path is relative to docs/, which has a README.md of its own.
+README_PATH = "../README.md"
+README = read_page(README_PATH)
 Eventually = Callable[..., None]
 
 
@@ -34,22 +36,22 @@ def select_steps(page: str, *prefixes: str) -> list[tuple[str, str]]:
     return [step for step in find_sessions(page) if step[0].startswith(prefixes)]
 
 
-MEMBER_STEPS = select_steps("README.md", "python member.py")
-TABLE_STEPS = select_steps("README.md", "python examples/", "antientropy ")
-REPAIR_STEPS = select_steps("README.md", "kvstore ", "nodetool ")
+MEMBER_STEPS = select_steps(README_PATH, "python member.py")
+TABLE_STEPS = select_steps(README_PATH, "python examples/", "antientropy ")
+REPAIR_STEPS = select_steps(README_PATH, "kvstore ", "nodetool ")
 CLUSTER_STEPS = select_steps("start.md", "make cluster", "kvstore ", "nodetool ")
 REPORT_STEPS = select_steps("start.md", "python report.py")
 
 
 def test_every_command_belongs_to_a_test() -> None:
-    assert find_sessions("README.md") == MEMBER_STEPS + REPAIR_STEPS + TABLE_STEPS
+    assert find_sessions(README_PATH) == MEMBER_STEPS + REPAIR_STEPS + TABLE_STEPS
     assert find_sessions("start.md") == CLUSTER_STEPS + REPORT_STEPS
 
 
 @pytest.mark.process
 def test_second_member_takes_over_the_leadership(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "member.py"
-    path.write_text(find_files("README.md")["member.py"])
+    path.write_text(find_files(README_PATH)["member.py"])
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         first = programs.start("first", "-u", str(path))
