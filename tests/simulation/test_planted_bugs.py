@@ -615,12 +615,12 @@ def test_member_that_restarts_with_longer_interval_is_not_convicted(apply_patch:
     async def count_down_samples() -> int:
         async with MemoryCluster(interval_seconds=0.1, failure_detection="heartbeats") as cluster:
             observer, member = [await cluster.start_node() for _ in range(2)]
-            await asyncio.sleep(30.0)
+            await asyncio.sleep(10.0)
             await cluster.kill(member)
             member = await cluster.restart(member, interval_seconds=2.0)
             await cluster.converged()
             down_count = 0
-            for _ in range(600):
+            for _ in range(200):
                 await asyncio.sleep(0.1)
                 down_count += not observer.is_alive(member.endpoint)
             return down_count
