@@ -239,13 +239,14 @@ def list_members(item: Any) -> list[Any]:
     internal = re.compile(rf"_\w*|{INTERNAL_MEMBERS.get(item.name, '')}")
     members = []
     for name in dict.fromkeys([*leading, *item.all_members]):
+        if internal.fullmatch(name):
+            continue
         member = item.all_members[name]
         member = member.final_target if member.is_alias else member
         if member.is_attribute and (wrapped := re.fullmatch(r"_make_blocking\((\w+)\.\w+\)", str(member.value))):
             member = copy.copy(item.module[wrapped[1]].all_members[name])
             member.labels = member.labels - {"async"}
-        if not internal.fullmatch(name):
-            members.append(member)
+        members.append(member)
     return members
 
 

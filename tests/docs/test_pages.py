@@ -88,13 +88,14 @@ def test_site_builds_and_loads_no_external_resources() -> None:
     assert "kvstore cluster" in commands
     assert "acceptable_pause_seconds" in (site / "reference" / "settings.html").read_text()
     check_reference(docs.PAGES / "reference")
-    if CHROMIUM is not None:
-        with open_in_browser((site / "limits.html").as_uri()) as tab:
-            tab.keyboard.press("Control+k")
-            field = tab.get_by_placeholder("Search")
-            field.press_sequentially("handshake")
-            expect(tab.get_by_text("The gossip handshake").first).to_be_visible()
-            expect(field).to_have_value("handshake")
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
+    with open_in_browser((site / "limits.html").as_uri()) as tab:
+        tab.keyboard.press("Control+k")
+        field = tab.get_by_placeholder("Search")
+        field.press_sequentially("handshake")
+        expect(tab.get_by_text("The gossip handshake").first).to_be_visible()
+        expect(field).to_have_value("handshake")
 
 
 def test_no_document_or_example_mentions_the_internal_package() -> None:
@@ -123,7 +124,7 @@ def check_command(program: str, words: list[str]) -> None:
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_commands_and_options_exist(name: str) -> None:
     text = (ROOT / name).read_text()
-    code = "".join(re.findall(r"(?s)```\w*\n(.*?)```", text))
+    code = "".join(re.findall(r"(?s)```\w*\n(.*?)```", text)).replace("\\\n", " ")
     programs = "|".join(PROGRAMS)
     lines = re.findall(rf"(?m)^(?:\$ )?((?:{programs}) .*?)(?: *[|>;#&].*)?$", code)
     lines += re.findall(rf"`((?:{programs}) [^`|]*)", text)
