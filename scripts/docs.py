@@ -237,11 +237,11 @@ def list_members(item: Any) -> list[Any]:
     """Return the public attributes and methods of a class, with the most-used methods first."""
     leading = LEADING_METHODS.get(item.name, "").split()
     internal = re.compile(rf"_\w*|{INTERNAL_MEMBERS.get(item.name, '')}")
-    members = []
-    for name in dict.fromkeys([*leading, *item.all_members]):
+    members, all_members = [], item.all_members
+    for name in dict.fromkeys([*leading, *all_members]):
         if internal.fullmatch(name):
             continue
-        member = item.all_members[name]
+        member = all_members[name]
         member = member.final_target if member.is_alias else member
         if member.is_attribute and (wrapped := re.fullmatch(r"_make_blocking\((\w+)\.\w+\)", str(member.value))):
             member = copy.copy(item.module[wrapped[1]].all_members[name])
