@@ -1,6 +1,6 @@
 """Takes the screenshot ``docs/page.png`` of a local cluster whose leader was killed: ``python -m scripts.screenshot``.
 
-It needs Chromium on the PATH, and the default ports of ``kvstore cluster`` must be free.
+It needs Chromium on the PATH. The nodes use ports from 7500, so that it can run beside ``make cluster``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ def kill_leader(page: Page) -> None:
 
 def main() -> int:
     """Run the cluster and write the picture."""
-    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", "--nodes", "5", "--output", "json"]
+    options = ["--nodes", "5", "--base-port", "7500", "--output", "json"]
+    command = [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cluster, sync_playwright() as api:
         try:
             if cluster.stdout is None or not (line := cluster.stdout.readline()):

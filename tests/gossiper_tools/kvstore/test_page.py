@@ -40,11 +40,10 @@ def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader() -> None:
             expect(counts).to_have_text(re.compile(expected_status))
 
         expect(counts).to_have_text(re.compile("^3 alive"))
-        leader = page.locator("#leader-rows b")
-        old_leader, old_token = leader.inner_text(), int(page.locator("#leader-rows td").last.inner_text())
+        leader_row = page.locator("#leader-rows tr:has(b)")
+        _, old_leader, old_token = leader_row.inner_text().split()
         press("kill", old_leader, "1 down")
-        expect(leader).to_have_text(re.compile(f"^(?!{old_leader})node"))
-        assert int(page.locator("#leader-rows td").last.inner_text()) > old_token
+        assert int(leader_row.filter(has_not_text=old_leader).inner_text().split()[2]) > int(old_token)
         expect(page.locator("p.why", has_text="connection refused")).to_be_visible()
         expect(page.get_by_role("button", name=f"start {old_leader}")).to_be_focused()
         press("start", old_leader, "^3 alive")
