@@ -26,6 +26,8 @@ _STATE_LABELS: Final = {
 _STOPPED_STATUSES: Final = frozenset({"shutdown", "hibernate", "removing"})
 #: The statuses of former members, which gossip remembers for a limited time.
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
+#: The gossip key that every sharded node publishes from its first message on.
+_ROSTER_DIGEST_KEY: Final = "antientropy.roster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,8 @@ class Member:
     values: Mapping[str, str]
     ring_member: RingMember | None = None
     """The member's entry in the ring of a sharded cluster, if it has one."""
+    is_newcomer: bool = False
+    """Whether the member is a sharded node that the ring does not list yet."""
 
     @classmethod
     def from_view(cls, view: EndpointView) -> Member:
@@ -67,7 +71,7 @@ class Member:
             "unknown",
         }:
             return str(state)[0].upper(), str(state)
-        return _STATE_LABELS.get(self.status, ("?", "unknown"))
+        return _STATE_LABELS.get("BOOT" if self.is_newcomer else self.status, ("?", "unknown"))
 
     @property
     def alive(self) -> bool:
@@ -129,6 +133,11 @@ def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None
     members = [
         replace(member, ring_member=entries.pop((member.endpoint, member.host_id or ""), None)) for member in members
     ]
+    if ring is not None:
+        members = [
+            replace(member, is_newcomer=member.ring_member is None and _ROSTER_DIGEST_KEY in member.values)
+            for member in members
+        ]
     # Gossip may know nothing about a member but its address.
     unmatched_endpoints = {endpoint for endpoint, _host_id in entries}
     members = [member for member in members if member.host_id or member.endpoint not in unmatched_endpoints]

@@ -160,6 +160,18 @@ async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) ->
     assert (await cluster.run(node, *span, "-pr")).status == 0
 
 
+async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = await cluster.start(1, 1)
+    monkeypatch.setattr("antientropy.cluster.exchange._PEERS_PER_ROUND", 0)
+    endpoint = (await cluster.add(1)).gossiper.endpoint
+    await wait_until(lambda: node.gossiper.is_alive(endpoint))
+    states = {entry["endpoint"]: entry["state"] for entry in (await cluster.query(node, "status"))["nodes"]}
+    assert len(node.roster.members) == 1
+    assert states == {node.gossiper.endpoint: "normal", endpoint: "joining"}
+
+
 async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster) -> None:
     (node,) = await cluster.start(1, 1)
     other = await cluster.add(1)
