@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import re
 import socket
-from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 
 from antientropy import (
     FixedMembership,
@@ -19,57 +21,56 @@ from antientropy import (
     RepairService,
     Row,
 )
+from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
-TEXT = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
-EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL)
+PAGE = "repair.md"
 
 
-def find_example(with_text: str) -> str:
-    """Return the first example that contains ``with_text``."""
-    return next(text for text in EXAMPLES if with_text in text)
+def test_every_code_block_has_a_test() -> None:
+    """tests/antientropy/test_free_tokens.py runs the block that defines ``hand_off``."""
+    assert len(find_code_blocks(PAGE)) == 6
 
 
-async def test_fixed_membership_example_synchronizes_two_stores(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    paths = [tmp_path / "one", tmp_path / "other"]
-    for number, path in enumerate(paths):
-        with LmdbRowStore(path) as store:
-            store.apply([Row(b"order %d" % number, 1, b"paid")])
-    namespace: dict[str, object] = {"__name__": "replica"}
-    exec(find_example("FixedMembership("), namespace)
-    main = cast("Callable[..., Coroutine[None, None, None]]", namespace["main"])
-    with socket.socket() as one, socket.socket() as other:
-        one.bind(("127.0.0.1", 0))
-        other.bind(("127.0.0.1", 0))
-        addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in (one, other)]
-    # A process can open an LMDB directory only once, so the test reads through the stores that the example opens.
-    stores: list[LmdbRowStore] = []
+async def test_two_replicas_print_the_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    tasks: list[asyncio.Task[None]] = []
+    with reserve_port() as east, reserve_port() as west:
+        ports = {"7100": str(east.getsockname()[1]), "7101": str(west.getsockname()[1])}
+        try:
+            for block in find_code_blocks(PAGE, "console"):
+                ((command, documented),) = parse_session(block)
+                output = io.StringIO()
+                namespace: dict[str, Any] = {"__name__": "replica", "print": partial(print, file=output)}
+                # The first replica must not repair again, because the second would then find nothing to stream.
+                exec(find_example(PAGE, "FixedMembership(").replace("sleep(10)", "sleep(3600)"), namespace)
+                arguments = re.sub(r"710\d", lambda port: ports[port[0]], command).split()[2:]
+                tasks.append(asyncio.create_task(namespace["main"](*arguments)))
+                async with asyncio.timeout(90):
+                    while "rows:" not in output.getvalue():
+                        assert not any(task.done() for task in tasks), tasks
+                        await asyncio.sleep(0.05)
+                assert_output_matches(documented, output.getvalue())
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+    assert len(tasks) == 2
 
-    def open_store(path: Path) -> LmdbRowStore:
-        stores.append(LmdbRowStore(path))
-        return stores[-1]
 
-    namespace["LmdbRowStore"] = open_store
-    tasks = [asyncio.create_task(main(str(path), *addresses[:: 1 - 2 * index])) for index, path in enumerate(paths)]
-
-    def are_stores_equal() -> bool:
-        return [sorted(row.key for row in store.scan()) for store in stores] == [[b"order 0", b"order 1"]] * 2
-
-    async with asyncio.timeout(40):
-        while not are_stores_equal():
-            assert not any(task.done() for task in tasks), tasks
-            await asyncio.sleep(0.05)
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-    assert "Starting repair of keyspace" in capsys.readouterr().out
+async def test_scheduler_example_uses_the_window() -> None:
+    namespace: dict[str, Any] = {}
+    exec(find_example(PAGE, "RepairScheduler("), namespace)
+    membership = FixedMembership("127.0.0.1:7100", [])
+    async with RepairService({"orders": MemoryRowStore()}, membership) as service:
+        scheduler = await namespace["repair_nightly"](service, membership)
+        assert (scheduler.is_running, scheduler.status().windows) == (True, ("22:00-06:00",))
+        await scheduler.stop()
 
 
 def test_row_example_writes_reads_and_deletes(tmp_path: Path) -> None:
     namespace: dict[str, Any] = {}
-    exec(find_example("def put("), namespace)
+    exec(find_example(PAGE, "def put("), namespace)
     with LmdbRowStore(tmp_path) as store:
         assert namespace["get"](store, b"key") is None
         namespace["put"](store, b"key", b"value")
@@ -83,8 +84,8 @@ def test_row_example_writes_reads_and_deletes(tmp_path: Path) -> None:
 
 async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
     namespace: dict[str, Any] = {}
-    exec(find_example("raise RuntimeError(last.message)"), namespace)
-    administer = find_example("RepairAdmin(")
+    exec(find_example(PAGE, "raise RuntimeError(last.message)"), namespace)
+    administer = find_example(PAGE, "RepairAdmin(")
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = str(listener.getsockname()[1])
