@@ -53,8 +53,8 @@ def test_value_expires_after_its_time_to_live(scripts: Scripts, capsys: pytest.C
 
     async def scenario() -> None:
         async with MemoryCluster() as cluster:
-            namespace["AsyncGossiper"] = lambda _: nullcontext(node)
             node = await cluster.start_node()
+            namespace["AsyncGossiper"] = lambda _: nullcontext(node)
             await namespace["main"]()
 
     run(scenario())
