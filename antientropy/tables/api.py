@@ -65,7 +65,7 @@ class Comparison:
 
     @property
     def equal(self) -> bool:
-        """Whether the two tables have identical rows."""
+        """True if the two tables have identical rows."""
         return not (self.only_first or self.only_second or self.changed or self.unsettled)
 
 
@@ -179,6 +179,7 @@ def compare(
 
 
 compare_async = make_async(compare)
+"""The coroutine version of :func:`compare`. It takes the same arguments, and runs in a worker thread."""
 
 
 def _fetch_row_differences(pair: TablePair, keys: U64) -> Iterator[RowDifference]:
