@@ -184,7 +184,7 @@ class Channels:
     """A pool with one persistent channel per peer. Use it in a single event loop.
 
     With TLS, no request is sent unless the server is a node of the same cluster, with a certificate that is valid for
-    its host and has not been revoked (see :mod:`peerkit.tls.preflight`). A revocation cancels the calls in progress.
+    its host and has not been revoked. A revocation cancels the calls in progress.
     Channels are reopened when either side renews its certificate.
 
     Args:
@@ -520,7 +520,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None,
     Args:
         server: A server that has not been started.
         endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
-            the current user can reach (see :mod:`peerkit.rpc.unix_socket`).
+            the current user can reach.
         tls: The TLS credentials, or None for plaintext.
         tls_only: Whether to accept only TLS connections even while ``tls`` is optional.
 
