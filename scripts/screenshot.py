@@ -11,9 +11,11 @@ import shutil
 import signal
 import subprocess
 import sys
+from io import BytesIO
 from pathlib import Path
 from typing import Final
 
+from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "page.png"
@@ -44,7 +46,8 @@ def main() -> int:
                 page = browser.new_page(viewport={"width": 1440, "height": 720}, device_scale_factor=1.5)
                 page.goto(json.loads(line)["page"])
                 kill_leader(page)
-                page.screenshot(path=PICTURE)
+                # A palette makes the file several times smaller.
+                Image.open(BytesIO(page.screenshot())).convert("RGB").quantize().save(PICTURE, optimize=True)
         finally:
             cluster.send_signal(signal.SIGINT)
     return 0
