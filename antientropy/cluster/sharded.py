@@ -77,7 +77,7 @@ class ShardedNode(ReplicaNode):
         schedule: The settings of the periodic repairs. By default, every partition is repaired once an hour.
         listen_admin: The ``host:port`` for ``nodetool``, a bare port number for a local socket, or None.
         listen_web: The ``host:port`` of the status page and the metrics, or None.
-        application: The hooks through which the application takes part in leaving, draining and removals.
+        application: The application's hooks for leaving, draining and removing nodes.
         transport: A replacement for the gRPC transport of repair, for tests.
         random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
@@ -590,7 +590,7 @@ class ShardedNode(ReplicaNode):
     async def cleanup(self, *, timeout_seconds: float | None = None) -> int:
         """Wait until this node has handed off and dropped every partition that it does not own.
 
-        That happens by itself, so call this only to wait for it. It includes the partitions that move to a node that
+        The handoff is automatic, so this method only waits for it. It includes the partitions that move to a node that
         has just joined, provided that this node considers it alive.
 
         Args:
