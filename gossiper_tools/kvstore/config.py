@@ -286,7 +286,7 @@ class KvStoreConfig:
         ]:
             raise SettingsError(errors)
         config = build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
-        return replace(config, metadata={**config.metadata, **metadata}) if metadata else config
+        return replace(config, metadata={**dict(config.metadata), **metadata}) if metadata else config
 
     def repair_config(self) -> RepairConfig:
         """Build the configuration of the node's repair service.
