@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
     from gossiper.member.jobs import Tenure
     from gossiper.member.reports import LeaveReport
-    from gossiper.member.subscriptions import Answers
+    from gossiper.member.subscriptions import Answers, Subscription, Watch, WatchedValue
 
 __all__ = [
     "Answers",
@@ -96,9 +96,12 @@ __all__ = [
     "RemovalTarget",
     "StateChanged",
     "Status",
+    "Subscription",
     "Tenure",
     "TransportError",
     "UserEvent",
+    "Watch",
+    "WatchedValue",
     "format_explanation",
 ]
 

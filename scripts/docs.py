@@ -49,10 +49,11 @@ API_PAGES: Final = {
     "gossiper": {
         "Joining a cluster": "Gossiper AsyncGossiper GossipConfig",
         "Members": "EndpointView Owner Liveness Status ApplicationState",
+        "Metadata": "WatchedValue Watch",
         "Leadership": "Leader Tenure LeaderChanged",
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
-        "LocalStopped",
+        "LocalStopped Subscription",
         "Broadcasts and queries": "UserEvent Query QueryAnswer Answers",
     },
     "gossiper.testing": {
@@ -103,6 +104,7 @@ INTERNAL_MEMBERS: Final = {
     "AsyncGossiper": "get_removal_order|evidence_ages",
     "GossipConfig": "is_tls_optional|interval_ms|release|exchange_timeout_seconds",
     "Answers": "put|end|close|batch|is_closed",
+    "Subscription": "put|end|batch|is_closed|discard_pending",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
     "MemoryTransport": "start|send|watch|send_heartbeat|disconnect|stop",
     "VirtualEventLoop": "advance_time|create_task|shutdown_default_executor",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -85,3 +86,16 @@ async def test_request_for_another_node_or_from_a_removed_one_changes_nothing(cl
     valid["roster"] = encode_roster(Roster(7, {"a": MEMBER}, {cluster.host_id(1): 2**62}))
     await handler.unary("ExchangeRoster", pb.ExchangeRosterRequest(**valid), "test")  # type: ignore[arg-type]
     assert node.failure is None
+
+
+@in_cluster
+async def test_member_rejects_a_valid_roster_that_would_make_its_own_too_large(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
+    node = cluster[1]
+    others = {f"h{number}": replace(MEMBER, host_id=f"h{number}") for number in range(RING_MEMBERS_MAX)}
+    request = pb.ExchangeRosterRequest(
+        keyspace=node.keyspace, host_id=cluster.host_id(1), caller="h0", roster=encode_roster(Roster(7, others))
+    )
+    with pytest.raises(CallError, match="at most"):
+        await node.repair_service.peer_service.unary("ExchangeRoster", request, "test")
+    assert list(node.roster.members) == [cluster.host_id(1)]
