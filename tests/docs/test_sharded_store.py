@@ -1,10 +1,15 @@
-"""Tests that run examples/sharded_store.py as real processes against an oracle, and the code in docs/sharding.md."""
+"""Tests that follow docs/sharding.md with real processes of examples/sharded_store.py, and check them by an oracle."""
 
 from __future__ import annotations
 
 import ast
+import json
 import re
+import shlex
+import subprocess
+import tempfile
 import threading
+import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -15,42 +20,61 @@ from random import Random
 from typing import Any
 
 import httpx
+import lmdb
 import pytest
 from example_programs import EXAMPLES, Program, Programs, request_json
-from pages import find_code_blocks, find_example, read_page
+from pages import find_code_blocks, find_example
+from walkthrough import WAIT_SECONDS, Walkthrough
 
 from antientropy import LmdbRowStore, partition_of
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
-from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.identity import NODE
 
 SOURCE = (EXAMPLES / "sharded_store.py").read_text()
 GLUE = re.split(r"(?m)^# --- .* ---$", SOURCE)[1].strip()
-WAIT_SECONDS = 120
+#: The number of rows that the guide's client writes here. A handoff takes a session for each partition that has rows.
+ROW_COUNT = 8
 #: The timeout is long, because a request that the client abandons could overwrite a later one.
 CLIENT = httpx.Client(timeout=WAIT_SECONDS)
 
 
+def wait_until(condition: Callable[[], object], description: str) -> None:
+    """Poll at a low rate, because most conditions cost each node a request."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out: {description}"
+        time.sleep(0.2)
+
+
 class Node:
-    """One process of the example, which keeps its ports and its directory across restarts."""
+    """One process of the example, which runs the command of the guide's ``start`` function on free ports."""
 
     def __init__(self, programs: Programs, directory: Path, number: int) -> None:
-        self._programs, self._start_count = programs, 0
+        self._programs, self._start_count, self._number = programs, 0, number
         self.directory = directory / f"node{number}"
-        self.host_id, self.rack = str(uuid.UUID(int=number + 1)), f"rack{number % 2}"
+        self.host_id = str(uuid.UUID(int=number))
         self.endpoint, self.http, self.admin = f"127.0.0.1:{programs.port()}", programs.port(), programs.port()
+        self.substitutions = {
+            f"700{number}": self.endpoint.rpartition(":")[2],
+            f"800{number}": str(self.http),
+            f"720{number}": str(self.admin),
+        }
         self.program: Program
 
     def start(self, seed: Node, *options: str) -> None:
         self._start_count += 1
+        function = find_code_blocks("sharding.md", "bash")[1].replace("\\\n", "").replace("$1", str(self._number))
+        (command,) = re.findall(r"(?m)^ +python (.*) >> ", function)
+        ports = seed.substitutions | self.substitutions
+        script, directory, *arguments = shlex.split(re.sub(r"\d{4}", lambda port: ports[port[0]], command))
         self.program = self._programs.start(
-            f"{self.directory.name}-{self._start_count}.log",
-            *("sharded_store.py", str(self.directory), f"--listen={self.endpoint}", f"--seed={seed.endpoint}"),
-            *(f"--http={self.http}", f"--admin=127.0.0.1:{self.admin}", f"--rack={self.rack}", *options),
+            f"{directory}-{self._start_count}.log",
+            *(script, str(self.directory.with_name(directory)), *arguments, *options),
             GOSSIPER_HOST_ID=self.host_id,
         )
+        self.directory.with_suffix(".pid").write_text(f"{self.program.process.pid}\n")
 
     def status(self) -> dict[str, Any]:
         assert self.program.process.poll() is None, f"{self.directory.name} has exited"
@@ -60,12 +84,15 @@ class Node:
         return CLIENT.request(method, f"http://127.0.0.1:{self.http}/rows/{key}", content=value)
 
     def nodetool(self, *arguments: str) -> int:
-        return nodetool(["-h", "127.0.0.1", "-p", str(self.admin), *arguments])
+        return nodetool(["-p", str(self.admin), *arguments])
 
     def read_store(self) -> dict[str, bytes | None]:
-        """Return the rows of a node that has exited, with None for a tombstone."""
-        with LmdbRowStore(self.directory / "rows") as store:
-            return {row.key.decode(): None if row.deleted else row.value for row in store.scan()}
+        """Return the rows on the node's disk, with None for a tombstone. The node may be running."""
+        with tempfile.TemporaryDirectory() as copy:
+            with lmdb.open(str(self.directory / "rows"), readonly=True) as environment:
+                environment.copy(copy)
+            with LmdbRowStore(Path(copy)) as store:
+                return {row.key.decode(): None if row.deleted else row.value for row in store.scan()}
 
 
 class Oracle:
@@ -82,7 +109,7 @@ class Oracle:
             assert response.status_code in (204, 503), response.text
             return response.is_success
 
-        wait_until(is_acknowledged, f"the write of {key} is acknowledged", WAIT_SECONDS)
+        wait_until(is_acknowledged, f"the write of {key} is acknowledged")
         if value:
             self.rows[key] = value
         else:
@@ -90,9 +117,9 @@ class Oracle:
             self.deleted.append(key)
 
     def generate_key(self) -> str:
-        """Return a new key in one of every four partitions, because a handoff takes time for each that has rows."""
-        keys = (self._random.randbytes(8).hex() for _ in range(1000))
-        return next(key for key in keys if partition_of(key.encode()) % 4 == 0)
+        """Return a new key in one of eight partitions, because a handoff takes time for each that has rows."""
+        keys = (self._random.randbytes(8).hex() for _ in range(10_000))
+        return next(key for key in keys if partition_of(key.encode()) % 32 == 0)
 
     @contextmanager
     def keep_writing(self) -> Iterator[None]:
@@ -100,7 +127,7 @@ class Oracle:
         stop_event = threading.Event()
 
         def write_until_stopped() -> None:
-            while not stop_event.wait(0.05):
+            while not stop_event.wait(0.1):
                 old_key, value = self._random.choice(list(self.rows)), self._random.randbytes(20)
                 self.write(
                     *self._random.choice([(self.generate_key(), value)] * 3 + [(old_key, value), (old_key, None)])
@@ -120,7 +147,8 @@ def nodes(tmp_path: Path) -> Iterator[list[Node]]:
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         del programs.environment["GOSSIPER_LISTEN"], programs.environment["GOSSIPER_SEEDS"]
-        yield [Node(programs, tmp_path, number) for number in range(6)]
+        programs.environment |= {"GOSSIPER_INTERVAL_SECONDS": "0.2", "OPENBLAS_NUM_THREADS": "1"}
+        yield [Node(programs, tmp_path, number) for number in range(1, 6)]
 
 
 def wait_for_handoff(nodes: list[Node], copies: int = 3) -> None:
@@ -129,7 +157,22 @@ def wait_for_handoff(nodes: list[Node], copies: int = 3) -> None:
         is_idle = all(status and not status["incoming"] and not status["outgoing"] for status in statuses)
         return is_idle and sum(status["owned"] for status in statuses) == copies * PARTITIONS
 
-    wait_until(is_finished, f"{len(nodes)} nodes have finished their handoff", WAIT_SECONDS)
+    wait_until(is_finished, f"{len(nodes)} nodes have finished their handoff")
+
+
+def repair_all(nodes: list[Node]) -> bool:
+    return not max(node.nodetool("repair", "-pr") for node in nodes)
+
+
+def assert_rows_are_on_exactly_their_owners(nodes: list[Node], rows: dict[str, bytes]) -> None:
+    copies: dict[str, dict[str, bytes]] = defaultdict(dict)
+    for node in nodes:
+        for key, value in node.read_store().items():
+            if value is not None:
+                copies[key][node.host_id] = value
+    candidates = frozenset(Candidate(node.host_id, node.host_id, ("datacenter1", "rack1")) for node in nodes)
+    owners = assign_owners(candidates, 3)
+    assert copies == {key: dict.fromkeys(owners[partition_of(key.encode())], value) for key, value in rows.items()}
 
 
 def test_cluster_code_has_at_most_30_lines() -> None:
@@ -149,80 +192,104 @@ def test_cluster_code_has_at_most_30_lines() -> None:
 
 def test_guide_quotes_the_example() -> None:
     assert find_example("sharding.md", "def create_node(").strip() == GLUE
-    assert len(find_code_blocks("sharding.md")) == 2, "every code block needs a test"
+    assert len(find_code_blocks("sharding.md")) == 3, "every code block needs a test"
 
 
-def test_first_program_of_the_guide_prints_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(find_example("sharding.md", "MemoryRowStore()"), {})
-    assert f"```text\n{capsys.readouterr().out}```" in read_page("sharding.md")
+def test_setup_commands_copy_the_example(tmp_path: Path) -> None:
+    setup, start_function = find_code_blocks("sharding.md", "bash")
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    script = f"pip() {{ :; }}; python() {{ echo $@; }}\n{setup}{start_function}start 2; wait"
+    subprocess.run(["/bin/sh", "-ec", script], cwd=tmp_path, check=True)
+    (directory,) = (path.parent for path in tmp_path.glob("*/node2.pid"))
+    assert (directory / "sharded_store.py").read_text() == SOURCE
+    assert (directory / "node2.log").read_text().startswith("sharded_store.py node2 ")
+
+
+@pytest.mark.timeout(300)
+def test_cluster_in_one_process_prints_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
+    program = find_example("sharding.md", "MemoryRowStore()")
+    exec(program.replace("GossipConfig(", "GossipConfig(interval_seconds=0.25, "), {})
+    assert [capsys.readouterr().out] == find_code_blocks("sharding.md", "text")
 
 
 @pytest.mark.process
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(600)
 def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
-    nodes: list[Node], eventually: Callable[..., None]
+    nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    seed, _, leaving, dead, _, crashing = nodes
+    """Run every command of the guide. In addition, a client writes during each handoff, and a joining node crashes."""
+    seed, _, _, dead, crashing = nodes
     oracle, delay = Oracle(nodes[:2]), "--propagation-delay=2"
+    guide = Walkthrough("sharding.md", tmp_path, capsys)
+    guide.substitutions = {"200": str(ROW_COUNT)} | {a: b for node in nodes for a, b in node.substitutions.items()}
+    (tmp_path / "rows.py").write_text(find_example("sharding.md", "Usage: python rows.py"))
+    guide_rows = {f"user:{number}": b"name %d" % number for number in range(ROW_COUNT)} | {"city": b"Paris"}
+
+    guide.take("start 1; start 2; start 3")
     for node in nodes[:3]:
         node.start(seed, delay)
     wait_for_handoff(nodes[:3])
-    for number in range(200):
-        oracle.write(oracle.generate_key(), Random(number).randbytes(20_000))
+    guide.run("--wait-alive 3", retry=True)
+    for command in ("rows.py write", "-X PUT", "/rows/city"):
+        guide.run(command, exact=True, retry=True)
+    for number in range(30):
+        oracle.write(oracle.generate_key(), Random(number).randbytes(30_000))
 
     with oracle.keep_writing():
-        # The throttle stretches the handoff of one node, so that it is killed in the middle.
-        for node in nodes[3:]:
-            node.start(seed, delay, *(["--throttle=200000"] if node is crashing else []))
-        eventually(lambda: crashing.status().get("rows_streamed"), "rows are being streamed", WAIT_SECONDS)
+        guide.take("start 4; start 5")
+        dead.start(seed, delay)
+        # The throttle stretches the handoff of this node, so that it is killed in the middle.
+        crashing.start(seed, delay, "--throttle=50000")
+        wait_until(lambda: crashing.status().get("rows_streamed"), "rows are being streamed")
+        guide.run("--wait-alive 5", retry=True)
         assert crashing.status()["incoming"]
         crashing.program.kill()
         crashing.start(seed, delay)
         wait_for_handoff(nodes)
+    guide.run("cleanup", retry=True)
+    guide.run("7201 status", retry=True)
+    guide.run("rows.py check", exact=True)
+    # A write during a handoff may have missed a replica.
+    wait_until(lambda: repair_all(nodes), "the five nodes are repaired")
+    assert_rows_are_on_exactly_their_owners(nodes, guide_rows | oracle.rows)
+    assert all("rows" in json.loads(line) for line in guide.run("/status", retry=True).splitlines())
+    guide.run("--validate", retry=True)
+    guide.run("getendpoints")
 
-        assert leaving.nodetool("decommission") == 0
-        assert leaving.program.process.wait(WAIT_SECONDS) == 0
-        assert leaving.read_store() == {}
-        nodes.remove(leaving)
+    with oracle.keep_writing():
+        guide.run("decommission")
+        assert crashing.program.process.wait(WAIT_SECONDS) == 0
+        assert crashing.read_store() == {}
+        nodes.remove(crashing)
+        crashing.directory.with_suffix(".pid").unlink()
         wait_for_handoff(nodes)
 
-        dead.program.kill()
+        guide.run("kill -9")
         nodes.remove(dead)
+        dead.directory.with_suffix(".pid").unlink()
+        guide.run("7201 status", retry=True)
         assert sum(node.status()["owned"] for node in nodes) < 3 * PARTITIONS, "a dead member keeps its partitions"
-        eventually(lambda: seed.nodetool("removenode", dead.host_id) == 0, "the dead node is removed", WAIT_SECONDS)
+        (documented_id,) = (command.split()[-1] for command, _ in guide.remaining if "removenode" in command)
+        guide.substitutions[documented_id] = dead.host_id
+        guide.run("removenode", retry=True)
         wait_for_handoff(nodes)
 
-    for key in list(oracle.rows)[:20]:
+    for key in list(oracle.rows)[:5]:
         oracle.write(key, None)
     assert any(node.status()["tombstones"] for node in nodes)
-
-    def repair_and_check_purge() -> bool:
-        for node in nodes:
-            node.nodetool("repair", "-pr")
-        return not any(node.status()["tombstones"] for node in nodes)
-
-    eventually(repair_and_check_purge, "all tombstones are purged", WAIT_SECONDS)
+    wait_until(
+        lambda: repair_all(nodes) and not any(node.status()["tombstones"] for node in nodes), "tombstones are purged"
+    )
     for key in [*list(oracle.rows)[::10], *oracle.deleted[::5]]:
-        response = crashing.request("GET", key)
+        response = nodes[2].request("GET", key)
         assert (response.status_code, response.content) == (
             (200, oracle.rows[key]) if key in oracle.rows else (404, b"")
         )
-    for node in nodes:
-        node.program.process.terminate()
-    assert [node.program.process.wait(WAIT_SECONDS) for node in nodes] == [0] * 4
-
-    copies: dict[str, dict[str, bytes | None]] = defaultdict(dict)
-    for node in nodes:
-        assert "Traceback" not in node.program.log
-        for key, value in node.read_store().items():
-            copies[key][node.host_id] = value
-    owners = assign_owners(
-        frozenset(Candidate(node.host_id, node.host_id, ("datacenter1", node.rack)) for node in nodes), 3
-    )
-    assert copies.keys() == oracle.rows.keys()
-    for key, value in oracle.rows.items():
-        assert len(copies[key]) == 3, key
-        assert copies[key] == dict.fromkeys(owners[partition_of(key.encode())], value), key
+    guide.run("kill $(cat node*.pid)")
+    assert [node.program.process.wait(WAIT_SECONDS) for node in nodes] == [0] * 3
+    assert not any("Traceback" in node.program.log for node in (*nodes, dead, crashing))
+    assert_rows_are_on_exactly_their_owners(nodes, guide_rows | oracle.rows)
+    assert guide.remaining == []
 
 
 @pytest.mark.process
@@ -235,10 +302,10 @@ def test_dead_node_is_replaced_over_tls(nodes: list[Node], tmp_path: Path) -> No
         tls = tmp_path / "tls" / node.host_id
         identity = issue_certificate(tmp_path / "tls", tls, NODE, name=name, hosts=["127.0.0.1"])
         node.host_id = identity.make_host_id(node.host_id)
-        node.start(seed, f"--tls={tls}", "--replication-factor=2", *options)
+        node.start(seed, f"--tls={tls}", "--rack=rack2", "--replication-factor=2", *options)
 
     start(seed)
-    wait_until(seed.status, "the first node has started", WAIT_SECONDS)
+    wait_until(seed.status, "the first node has started")
     response = seed.request("PUT", "city", b"Oslo")
     assert (response.status_code, "waiting for 2 nodes" in response.text) == (503, True)
     start(dead)

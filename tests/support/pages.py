@@ -32,10 +32,9 @@ def parse_session(block: str) -> list[tuple[str, str]]:
     return [(command.strip(), output) for command, _, output in parts]
 
 
-#: Identifiers, addresses, times and other numbers, together with units that scale with the number.
-_VOLATILE = re.compile(
-    r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{8,}\b|\d(?:[\d.,:]*\d)?(?: ?(?:[mµ]?s|[kKM]i?B|B)\b)?"
-)
+_IDENTIFIER = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{8,}\b")
+#: Addresses, times and other numbers, together with units that scale with the number.
+_NUMBER = re.compile(r"\d(?:[\d.,:]*\d)?(?: ?(?:[mµ]?s|[kKM]i?B|B)\b)?")
 
 
 def assert_output_matches(documented: str, actual: str, *, exact: bool = False) -> None:
@@ -46,7 +45,7 @@ def assert_output_matches(documented: str, actual: str, *, exact: bool = False) 
     """
 
     def normalize(text: str) -> list[str]:
-        lines = (text if exact else _VOLATILE.sub("#", text)).splitlines()
+        lines = (text if exact else _NUMBER.sub("#", _IDENTIFIER.sub("0", text))).splitlines()
         return [" ".join(line.split()) + "\n" for line in lines if line.strip()]
 
     pattern = "".join(r"(?:.*\n)*?" if line == "...\n" else re.escape(line) for line in normalize(documented))

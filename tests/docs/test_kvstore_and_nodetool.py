@@ -1,0 +1,136 @@
+"""Runs the code blocks of docs/kvstore.md and docs/nodetool.md. Both pages use one ``kvstore cluster``."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pages import assert_output_matches, find_code_blocks, find_example, read_page
+from walkthrough import WAIT_SECONDS, Walkthrough
+
+from gossiper import AsyncGossiper, GossipConfig
+from gossiper_tools.kvstore.config import load_config
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+from gossiper_tools.kvstore.errors import ERRORS_BY_REASON
+from gossiper_tools.nodetool.main import main as nodetool
+
+
+@contextmanager
+def run_in_background(command: str, log: Path) -> Iterator[subprocess.Popen[str]]:
+    program, *arguments = shlex.split(command)
+    with (
+        log.open("w") as output,
+        subprocess.Popen(
+            [Path(sys.executable).with_name(program), *arguments],
+            cwd=log.parent,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            text=True,
+            bufsize=1,
+        ) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@pytest.mark.process
+@pytest.mark.timeout(400)
+def test_commands_print_the_documented_output(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]
+) -> None:
+    store, tool = Walkthrough("kvstore.md", tmp_path, capsys), Walkthrough("nodetool.md", tmp_path, capsys)
+    command, documented = store.take("kvstore cluster")
+    log = tmp_path / "cluster.log"
+    with run_in_background(f"{command} --base-port 0 --interval-seconds 0.2", log) as cluster:
+        assert cluster.stdin is not None
+        eventually(lambda: "Ctrl-C" in log.read_text(), "the cluster has started", WAIT_SECONDS)
+        assert_output_matches(documented, log.read_text())
+        ports = [
+            re.findall(r"(?m)^  node\d .*?:(\d+) .*?:(\d+) .*?(\d+)$", text) for text in (documented, log.read_text())
+        ]
+        substitutions = {a: b for rows in zip(*ports, strict=True) for a, b in zip(*rows, strict=True)}
+        store.substitutions = tool.substitutions = substitutions
+        store.default_options = {"kvstore": ["--node", f"127.0.0.1:{substitutions['9042']}"]}
+        tool.default_options = {"nodetool": ["-p", substitutions["7199"]]}
+
+        for command in ("put", "get", "scan", "delete"):
+            store.run(command, exact=True, retry=True)
+        store.run("get", exact=True, status=1, retry=True)
+        (program,) = find_code_blocks("kvstore.md")
+        exec(store.substitute(program), {})
+        assert [capsys.readouterr().out] == find_code_blocks("kvstore.md", "text")
+
+        for command in ("status", "describecluster", "info", "failuredetector", "throttle", "jq"):
+            tool.run(command, retry=True)
+        eventually(lambda: tool.execute("nodetool repair")[0] == 0, "the replicas are in sync", WAIT_SECONDS)
+
+        # Which evidence `why` has depends on which nodes monitor the third one, so only the verdict is compared.
+        cluster.stdin.write("pause node3\n")
+        command, documented = tool.take("why")
+        verdict = tool.substitute(documented).partition(". ")[0]
+        eventually(lambda: tool.execute(command)[1].startswith(verdict), "the node is down", WAIT_SECONDS)
+
+        cluster.stdin.write("kill node3\n")
+        eventually(lambda: "node3 was killed" in log.read_text(), "the node has exited", WAIT_SECONDS)
+        eventually(lambda: store.execute("kvstore put city Lyon")[0] == 0, "a row is written", WAIT_SECONDS)
+        cluster.stdin.write("start node3\n")
+        tool.run("repair --preview", retry=True)
+        tool.run("nodetool repair")
+        tool.run("replicas")
+
+        cluster.stdin.write("kill node3\n")
+        eventually(lambda: "\nDN " in tool.execute("nodetool status")[1], "the node is down", WAIT_SECONDS)
+        (host_id,) = re.findall(r"(?m)^DN .* ([0-9a-f-]{36})", tool.execute("nodetool status")[1])
+        (documented_id,) = (command.split()[-1] for command, _ in tool.remaining if "removenode" in command)
+        substitutions |= {documented_id: host_id, "7010": "0"}
+        tool.run("removenode", retry=True)
+
+        command, documented = tool.take("gossiper run")
+        events = tmp_path / "member.log"
+        with run_in_background(tool.substitute(command), events):
+            eventually(lambda: " alive " in events.read_text(), "the member has joined", WAIT_SECONDS)
+        assert_output_matches(documented, events.read_text())
+    assert store.remaining == tool.remaining == []
+
+
+def test_settings_file_is_valid(tmp_path: Path) -> None:
+    (settings,) = find_code_blocks("kvstore.md", "toml")
+    (tmp_path / "node.toml").write_text(settings)
+    assert load_config(tmp_path / "node.toml", {}).cluster_name == "orders"
+
+
+def test_every_error_that_reaches_a_client_is_documented() -> None:
+    page = read_page("kvstore.md")
+    assert {reason for reason in ERRORS_BY_REASON if f"`{reason}`" not in page} == {"replica_list_mismatch"}
+
+
+def test_completion_line_registers_the_command() -> None:
+    (line,) = find_code_blocks("nodetool.md", "bash")
+    script = f"PATH={shlex.quote(str(Path(sys.executable).parent))}:$PATH\n{line}complete -p nodetool"
+    subprocess.run(["/bin/bash", "-ec", script], capture_output=True, check=True)
+
+
+async def test_application_serves_nodetool(capsys: pytest.CaptureFixture[str]) -> None:
+    with reserve_port() as reserved:
+        port = str(reserved.getsockname()[1])
+    namespace: dict[str, Any] = {}
+    exec(find_example("nodetool.md", "GossipAdmin(").replace("7199", port), namespace)
+    async with AsyncGossiper(GossipConfig.local()) as gossiper:
+        server = await namespace["serve_nodetool"](gossiper)
+        try:
+            for command in ("status", "drain"):
+                assert await asyncio.to_thread(nodetool, ["-h", "127.0.0.1", "-p", port, command]) == 0
+        finally:
+            await server.stop(None)
+        assert f"UN  {gossiper.endpoint.rpartition(':')[0]}" in capsys.readouterr().out
