@@ -27,7 +27,7 @@ from typing import Any, Final, Protocol
 
 import pytest
 from effort import IS_SOAK
-from hypothesis import settings
+from hypothesis import find, settings, strategies
 from members import WITH_TLS
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
@@ -86,6 +86,8 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        # On its first use, Hypothesis searches for the owner of its random generator, and cannot see a frozen one.
+        find(strategies.none(), lambda _: True)
         gc.freeze()
         gc.set_threshold(GC_THRESHOLD)
         gc.enable()
