@@ -115,9 +115,11 @@ def check_table_options(tables: Sequence[NameSpec], schema: NameSpec | None, tab
     if tables and table_map:
         raise click.UsageError("--map-table cannot be combined with --table; use --table NAME_IN_A=NAME_IN_B instead")
     if tables and schema:
-        names = (name if isinstance(name, str) else name[0] for name in (schema, tables[0]))
+        schemas, names = ((spec, spec) if isinstance(spec, str) else spec for spec in (schema, tables[0]))
+        qualified = (name if "." in name else f"{prefix}.{name}" for prefix, name in zip(schemas, names, strict=True))
         raise click.UsageError(
-            f"--schema cannot be combined with --table; for one table, use --table {'.'.join(names)}"
+            "--schema cannot be combined with --table; qualify each table instead, as in"
+            f" --table {'='.join(dict.fromkeys(qualified))}"
         )
 
 

@@ -133,11 +133,13 @@ def _truncate(text: str, start: int, width: int) -> str:
 
 
 def _format_value(value: str | None) -> str:
-    """Format a value for display. Control characters are escaped, and the strings "" and "NULL" are quoted."""
+    """Format a value for display. Control characters are escaped, and text that could be misread is quoted."""
     if value is None:
         return "NULL"
     text = escape_controls(value)
-    return text if text and text != "NULL" else repr(text)
+    # Text that is already in quotes is quoted too, or it would look like the same text without them.
+    is_ambiguous = text in {"", "NULL"} or text != text.strip() or text[0] == text[-1] == "'"
+    return f"'{text}'" if is_ambiguous else text
 
 
 @contextmanager

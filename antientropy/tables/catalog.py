@@ -128,13 +128,17 @@ def _list_schema(
             f"no tables found in {f'schema {schemas[0]} of ' if schemas[0] else ''}{databases[0].display_name}"
         )
     requests = []
-    for names in match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables)):
+    pairs = list(match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables)))
+    has_schemas = any(database.engine != "sqlite" for database in databases)
+    suggests_schema = has_schemas and all(None in names for names in pairs)
+    for names in pairs:
         found = tuple(tables[side][name] for side, name in enumerate(names) if name is not None)
         label, problem = str(found[0]) if schemas[0] else found[0].name, None
         if None in names:
+            hint = "if the tables are in another schema, use --schema A=B; otherwise " if suggests_schema else ""
             problem = (
-                f"the table does not exist in {databases[names.index(None)].display_name}; name its counterpart with"
-                " --map-table A=B, or skip it with --exclude-table"
+                f"the table does not exist in {databases[names.index(None)].display_name}; {hint}name its counterpart"
+                " with --map-table A=B, or skip it with --exclude-table"
             )
         requests.append(TableRequest(label, found, options, problem))
     requests.sort(key=lambda request: request.label)

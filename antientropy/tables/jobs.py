@@ -58,6 +58,7 @@ class Policy:
     deleted: str | None
     where: str | None
     lag_seconds: float
+    is_dry_run: bool
 
 
 class TableJob:
@@ -178,7 +179,12 @@ class TableJob:
             if len(changes.keys) and side not in self.targets:
                 self.targets[side] = create_target(
                     WriteRequest(
-                        databases[side], selections[side], databases[1 - side], selections[1 - side], source is not None
+                        databases[side],
+                        selections[side],
+                        databases[1 - side],
+                        selections[1 - side],
+                        is_copy=source is not None,
+                        is_dry_run=self._policy.is_dry_run,
                     )
                 )
 

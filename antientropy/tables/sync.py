@@ -299,7 +299,8 @@ class RepairRun:
             raise ValueError("sql cannot be combined with apply, because it is only for dry runs")
         validate_timing(lag_seconds)
         options = create_column_options(**column_options)
-        policy = Policy(None if source is None else "AB".index(source), newest, deleted, where, lag_seconds)
+        source_index = None if source is None else "AB".index(source)
+        policy = Policy(source_index, newest, deleted, where, lag_seconds, is_dry_run=not self._apply)
         sides = [side for side in (0, 1) if side != policy.source]
         try:
             with open_databases(urls, allow=allow, writable=sides if self._apply else ()) as connections:

@@ -52,6 +52,11 @@ _HIDDEN_REFERENCES: Final = Rejection(
     "a table that this user cannot see may reference it; make all foreign keys visible with: grant references on *.* to"
     f" USER, or use --allow {Risk.HIDDEN_REFERENCES}"
 )
+_CANNOT_REINSERT: Final = Rejection(
+    "it cannot be updated in place, usually because rows swap a unique value, and the rows that reference it prevent"
+    " deleting and inserting it again; give one of the swapping rows an unused value by hand, and repair again",
+    Cause.REFERENCE,
+)
 UNRESOLVED: Final = Rejection("it depends on a long chain of rows that could not be written", Cause.REFERENCE)
 
 
@@ -228,6 +233,7 @@ class Writer:
                     attempt = _Attempt(batches, stack, is_joint=is_joint)
                     if attempt.run():
                         self._commit(attempt.batches)
+                        attempt.note_moved_references()
                         return rejections | attempt.rejections
                 batches = _plan_next_attempt(batches, attempt.rejections, is_joint=is_joint)
                 rejections |= attempt.rejections
@@ -290,6 +296,8 @@ class _Attempt:
     """The deletions whose children the database would change, unless this transaction deletes those too."""
     _kept_rows: dict[tuple[Target, int], RowSpool] = field(default_factory=dict)
     """The spool with the uncompared values of each row that is reinserted."""
+    _moved: list[tuple[Target, ForeignKey, int]] = field(default_factory=list)
+    """The keys of the updated rows that lose a value which other rows reference."""
     _lock_conflicts: int = 0
 
     def run(self) -> bool:
@@ -314,17 +322,20 @@ class _Attempt:
             self._verify_children(batch, foreign_key, references)
         if len(self.rejections) > skipped_count:
             return False
-        for batch, foreign_key, references in self._references:
-            if references and batch.action is not Action.DELETE:
-                child, columns = foreign_key.child.name, ", ".join(foreign_key.parent_columns)
-                batch.target.notes[f"moved {child}"] = (
-                    f"values of {columns} that rows in {child} referenced were changed; unless {child} equals its"
-                    " source, those rows may now reference other rows"
-                )
         for batch in written:  # Sequences come last, because a rollback does not restore them.
             for statement in batch.target.render_sequence_updates(batch.action, batch.load_rows()):
                 batch.target.database.execute(statement)
         return True
+
+    def note_moved_references(self) -> None:
+        """Warn about the referenced values that this transaction changed. Call this after the commit."""
+        for target, foreign_key, key in self._moved:
+            if (target, key) not in self.rejections:
+                child, columns = foreign_key.child.name, ", ".join(foreign_key.parent_columns)
+                target.notes[f"moved {child}"] = (
+                    f"values of {columns} that rows in {child} referenced were changed; unless {child} equals its"
+                    " source, those rows may now reference other rows"
+                )
 
     def _list_accepted(self, batch: Batch) -> list[Change]:
         return [change for change in batch.changes if (batch.target, change.key) not in self.rejections]
@@ -360,11 +371,14 @@ class _Attempt:
                 continue
             fields = get_stored_fields(target.describe(foreign_key.child), foreign_key.columns)
             references = list(find_references(batch, changes, foreign_key, fields))
+            affected = {c.key for c, _ in references if target.is_affected(foreign_key, changed_columns[c.key])}
             if self.is_joint and not (is_enforcing and foreign_key.cascades):
                 self._references.append((batch, foreign_key, references))
+                self._moved += [(target, foreign_key, key) for key in affected if batch.action is not Action.DELETE]
             else:
                 for change, _ in references:
-                    self._reject(batch, change, reject_referenced(foreign_key))
+                    rejection = reject_referenced(foreign_key) if change.key in affected else _CANNOT_REINSERT
+                    self._reject(batch, change, rejection)
         if batch.action is Action.REINSERT:
             parameters: list[Any] = []
             condition = batch.render_filter(batch.changes, parameters)
@@ -456,6 +470,8 @@ class _Attempt:
             rejection = self._try(batch.target, partial(batch.target.write_rows, action, fields, rows[start:stop]))
             if rejection is None:
                 continue
+            if (batch.action, action, rejection.cause) == (Action.REINSERT, Action.DELETE, Cause.REFERENCE):
+                rejection = _CANNOT_REINSERT
             self._lock_conflicts += rejection.cause is Cause.CONCURRENT
             if stop - start == 1 or (
                 rejection.cause is Cause.CONCURRENT and self._lock_conflicts > _LOCK_CONFLICTS_MAX

@@ -92,13 +92,36 @@ def test_every_documented_pair_of_types_compares_equal(mariadb: SqlServer, postg
     assert (result.first_count, result.equal) == (1, True), result.rows
 
 
-def test_view_preserves_a_time_zone_conversion(mariadb: SqlServer, postgresql: SqlServer) -> None:
+def test_sequence_script_covers_every_schema(postgresql: SqlServer) -> None:
+    run_sql(postgresql.url("postgres"), "create database sequence_script")
+    url = postgresql.url("sequence_script")
+    run_sql(
+        url,
+        "create schema clinic",
+        'create table clinic."Visits" ("Id" serial)',
+        "create table clinic.unused (id int generated always as identity)",
+        'insert into clinic."Visits" values (7)',
+    )
+    Path("sequences.sql").write_text(find_code_blocks(MIGRATION, "sql")[0])
+    output = Shell({}).run(f"psql -X '{url}' -At -v ON_ERROR_STOP=1 -f sequences.sql")
+    assert sorted(output.split()) == ['clinic."Visits_Id_seq"|7', "clinic.unused_id_seq|"]
+    assert run_sql(url, 'insert into clinic."Visits" default values returning "Id"') == [(8,)]
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_view_converts_a_time_zone_or_fails(mariadb: SqlServer, postgresql: SqlServer, *, is_known: bool) -> None:
+    """An offset stands for a known zone, because the test server has no time zone tables."""
+    zone = "+01:00" if is_known else "Europe/Nowhere"
+    check, view = (block.replace("Europe/Berlin", zone) for block in find_code_blocks(MIGRATION, "sql")[1:])
     table = "create table orders (id int primary key, customer_id int, status text, total int, placed_at {})"
-    row = "insert into orders values (1, 1, 'paid', 3, '2026-03-01 10:00:00')"
-    a = mariadb.new_database(table.format("datetime"), row, find_code_blocks(MIGRATION, "sql")[1])
-    b = postgresql.new_database(table.format("timestamptz"))
-    repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", apply=True, lag_seconds=0)
-    assert run_sql(b, "select placed_at = '2026-03-01 10:00:00+01' from orders") == [(True,)]
+    rows = "insert into orders values (1, 1, 'paid', 3, '{}'), (2, 1, 'open', 3, null)"
+    a = mariadb.new_database(table.format("datetime"), rows.format("2026-03-01 10:00:00"), view)
+    b = postgresql.new_database(table.format("timestamptz"), rows.format("2000-01-01 00:00:00+00"))
+    assert (run_sql(a, check) != [(None,)]) == is_known
+    (result,) = repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", apply=True, lag_seconds=0)
+    assert result.completed if is_known else "Subquery returns more than 1 row" in str(result.error)
+    expected = "2026-03-01 10:00:00+01" if is_known else "2000-01-01 00:00:00+00"
+    assert run_sql(b, f"select placed_at = '{expected}' from orders order by id") == [(True,), (None,)]
 
 
 @pytest.mark.parametrize("page", ["tables.md", MIGRATION])

@@ -63,6 +63,7 @@ class WriteRequest:
     source_selection: Selection
     is_copy: bool
     """Whether the source is authoritative. Otherwise, rows are copied in both directions."""
+    is_dry_run: bool
 
 
 class Target(ABC):

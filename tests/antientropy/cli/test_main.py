@@ -134,3 +134,34 @@ def test_connection_error_is_one_line_without_the_password(
     assert message in err
     assert "secret" not in err
     assert err.count("\n") == 1
+
+
+@pytest.mark.parametrize(("value", "shown"), [("Bob ", "'Bob '"), (" Bob", "' Bob'"), ("'Bob'", "''Bob''")])
+def test_outer_spaces_are_visible(
+    new_database: NewDatabase, capsys: pytest.CaptureFixture[str], value: str, shown: str
+) -> None:
+    a, b = (
+        new_database("sqlite", ORDERS[0], f"insert into orders values (1, '{name}')")
+        for name in (value.replace("'", "''"), "Bob")
+    )
+    assert f"{shown}  Bob\n" in _run(capsys, a, b)[1]
+
+
+def test_missing_option_file_is_named_as_the_cause(capsys: pytest.CaptureFixture[str]) -> None:
+    url = "mysql://clerk@127.0.0.1:1/shop?read_default_file=nope.cnf"
+    assert "the file named by read_default_file does not exist" in _run(capsys, url, url)[2]
+
+
+@pytest.mark.parametrize(
+    ("schema", "table", "expected"), [("s", "t", "s.t"), ("a=b", "t", "a.t=b.t"), ("s", "v=t", "s.v=s.t")]
+)
+def test_schema_with_table_suggests_the_names_on_both_sides(
+    urls: tuple[str, str], capsys: pytest.CaptureFixture[str], schema: str, table: str, expected: str
+) -> None:
+    assert f"--table {expected}. " in _run(capsys, *urls, "--schema", schema, "--table", table)[2]
+
+
+def test_schema_is_suggested_if_no_table_has_a_counterpart(
+    new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert "use --schema A=B" in _run(capsys, new_database("sqlite", *ORDERS), new_database("postgresql"))[2]

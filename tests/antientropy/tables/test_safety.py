@@ -400,3 +400,40 @@ def test_widest_sqlite_table_is_repaired(new_database: NewDatabase) -> None:
     table = f"create table t (id int primary key, {', '.join(f'c{number}' for number in range(1999))})"
     a, b = (new_database(S, table, f"insert into t (id, c1998) values (1, {n}), ({n}, 0)") for n in (2, 3))
     assert apply_repair(a, b).completed
+
+
+@pytest.mark.parametrize("remedy", ["update t set e = 'unused' where id = 1", "grant"])
+@pytest.mark.parametrize("on_delete", ["no action", "cascade"])
+def test_blocked_swap_names_its_cause_and_remedy(postgresql: SqlServer, on_delete: str, remedy: str) -> None:
+    if remedy == "grant" and int(run_sql(postgresql.url("postgres"), "show server_version_num")[0][0]) < 150_000:
+        pytest.skip("privileges on parameters need PostgreSQL 15")
+    schema = (
+        "create table t (id int primary key, e text unique, boss int references t)",
+        f"create table c (t int references t on delete {on_delete})",
+    )
+    a, b = (
+        postgresql.new_database(
+            *schema, f"insert into t values (1, '{x}', 2), (2, '{y}', 1)", "insert into c values (1), (2)"
+        )
+        for x, y in ("ab", "ba")
+    )
+    name = b.rpartition("%3D")[2]
+    run_sql(b, f"create role {name} login in role pg_read_all_data, pg_write_all_data")
+    as_user = b.replace("postgres@", f"{name}@")
+    result = apply_repair(a, as_user)
+    assert (result.updated, result.notes) == (0, ())
+    assert ["swap a unique value" in row.reason for row in result.unrepaired_rows] == [True, True]
+    run_sql(b, f"grant set on parameter session_replication_role to {name}" if remedy == "grant" else remedy)
+    result = apply_repair(a, as_user)
+    assert (result.completed, result.notes) == (True, ())
+    assert run_sql(b, "select count(*) from c") == [(2,)]
+
+
+def test_committed_swap_of_referenced_values_is_noted(new_database: NewDatabase) -> None:
+    schema = ("create table t (id int primary key, e text unique)", "create table c (e text references t (e))")
+    a, b = (
+        new_database(S, *schema, f"insert into t values (1, '{x}'), (2, '{y}')", "insert into c values ('a')")
+        for x, y in ("ab", "ba")
+    )
+    (note,) = apply_repair(a, b).notes
+    assert "may now reference other rows" in note

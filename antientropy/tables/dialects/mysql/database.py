@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
@@ -186,6 +187,7 @@ class Mysql(Server):
                 "autocommit": True,
                 "client_flag": CLIENT.FOUND_ROWS | (CLIENT.MULTI_STATEMENTS if writable else 0),
             }
+            self._check_option_file()
             self._connection = pymysql.connect(**self._options)
         except pymysql.MySQLError as error:
             # The cause is dropped because a traceback would print the driver's message unredacted.
@@ -199,6 +201,21 @@ class Mysql(Server):
             self.close()
             raise
         self._is_in_transaction = False
+
+    def _check_option_file(self) -> None:
+        """Check that the option file is readable, because PyMySQL silently continues without it.
+
+        Raises:
+            DatabaseError: The file is missing or cannot be read.
+        """
+        if path := self._options.get("read_default_file"):
+            try:
+                Path(path).expanduser().open("rb").close()
+            except OSError as error:
+                problem = (
+                    "does not exist" if isinstance(error, FileNotFoundError) else f"is unreadable: {error.strerror}"
+                )
+                raise DatabaseError(f"{self.display_name}: the file named by read_default_file {problem}") from None
 
     def _begin(self, isolation: str, mode: str) -> None:
         self._is_in_transaction = True

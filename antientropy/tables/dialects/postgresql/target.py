@@ -286,7 +286,8 @@ class _PostgresqlTarget(Target):
                     f" advance it; grant the privilege with: grant update on sequence {name} to USER"
                 )
             self.sequence_positions[name] = position
-            self.notes[f"advance {name}"] = f"the sequence {name} is advanced to {position}"
+            verb = "would be" if self.request.is_dry_run else "is"
+            self.notes[f"advance {name}"] = f"the sequence {name} {verb} advanced to {position}"
             sequence, extreme = self.render_literal(name), "greatest" if step > 0 else "least"
             statements.append(f"select setval({sequence}, {extreme}({position}, pg_sequence_last_value({sequence})))")
         return statements
