@@ -12,7 +12,9 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import pairwise
@@ -23,7 +25,7 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
-from pages import assert_output_matches, find_code_blocks, find_example
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 from sql_servers import find_program
 
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper
@@ -89,6 +91,7 @@ class Shop:
         self.wait_for_workers()
         self._wait_for_reports(2)
         check_reports(self._read_reports()[first:])
+        self._eventually(lambda: any(isinstance(event, EndpointDead) for event in self._events), "a worker has exited")
         assert {event.reason for event in self._events if isinstance(event, EndpointDead)} == {"shutdown"}
 
     def check_invalidation(self, get_prices: GetPrices, set_price: Callable[[str], object]) -> None:
@@ -196,10 +199,15 @@ def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: P
     _, token = project.wait_for_runs(first, first_output)
 
     # The second worker uses the variant that sends the job through the queue, to its only process.
-    project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", find_example(PAGE, ".delay"), source))
+    project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", find_example(PAGE, "report.delay"), source))
     second = project.start("second", *find_command("second@"), "--concurrency", "1")
     shop.wait_for_workers(3)
     assert "writes the report" not in second.log
+    project.save("who.py", find_example(PAGE, "as observer"))
+    who = project.start("who", "who")
+    assert who.process.wait(60) == 0
+    ((_, documented),) = parse_session(*find_code_blocks(PAGE, "console"))
+    assert_output_matches(f"...\n{documented}", who.log)
     first.process.send_signal(signal.SIGINT)
     process_id, token = project.wait_for_runs(second, second_output, above_token=token)
     # Celery exits if it loses a process during its startup. That is over, because it has now delivered tasks.
@@ -300,3 +308,25 @@ def test_guide_quotes_the_invalidation_of_the_django_example() -> None:
     source = (EXAMPLES / "django_site.py").read_text()
     assert find_example(PAGE, "on_event") in source
     assert find_example(PAGE, "broadcast") in source
+
+
+@pytest.mark.process
+def test_recorded_period_waits_for_the_broker_and_runs_once(tmp_path: Path, eventually: Eventually) -> None:
+    with reserve_port() as reserved, ExitStack() as stack:
+        port, write_report = reserved.getsockname()[1], Mock()
+        app = stack.enter_context(Celery("recipe", broker=f"redis://127.0.0.1:{port}", set_as_current=False))
+        recipe: dict[str, Any] = {"__name__": "recipe", "app": app, "write_report": write_report, "g": Mock()}
+        recipe["print"] = Mock()
+        exec(find_example(PAGE, "def write_report_once"), recipe)
+        stack.callback(recipe["store"].close)
+        outcome: Future[None] = Future()
+        threading.Thread(target=lambda: outcome.set_result(recipe["enqueue_report"](7)), daemon=True).start()
+        eventually(lambda: recipe["print"].called or outcome.done(), "the first attempt has failed")
+        command = [find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+        server = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL))
+        stack.callback(server.kill)
+        outcome.result(60)
+        assert recipe["store"].llen("celery") == 1
+        for token, period in (7, 100), (8, 100), (8, 101), (7, 99):
+            recipe["write_report_once"](token, period)
+        assert [call.args for call in write_report.call_args_list] == [(7,), (8,), (7,)]
