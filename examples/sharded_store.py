@@ -115,6 +115,7 @@ class Coordinator:
         replies = [result for result in results if isinstance(result, bytes)]
         if len(replies) < quorum:
             errors = "".join(f"; {result}" for result in results if isinstance(result, str))
+            errors += "; the other replicas are down or still filling" if len(replicas) < quorum else ""
             raise QuorumError(f"{len(replies)} replicas succeeded, but {quorum} are required{errors}")
         return replies
 
@@ -163,8 +164,8 @@ async def handle_request(coordinator: Coordinator, method: str, path: str, body:
             name: getattr(status, name) for name in ("owned", "incoming", "outgoing", "rows_streamed", "blocker")
         }
         return HTTPStatus.OK, json.dumps(report).encode() + b"\n"
-    if not path.startswith("/rows/"):
-        return HTTPStatus.BAD_REQUEST, b"the path must be /rows/KEY or /status\n"
+    if not path.startswith("/rows/") or "?" in path:
+        return HTTPStatus.BAD_REQUEST, b"the path must be /rows/KEY or /status, without a query\n"
     key = unquote_to_bytes(path.removeprefix("/rows/"))
     try:
         if method == "GET":

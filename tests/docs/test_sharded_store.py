@@ -254,6 +254,7 @@ def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
     assert_rows_are_on_exactly_their_owners(nodes, guide_rows | oracle.rows)
     assert all("rows" in json.loads(line) for line in guide.run("/status", retry=True).splitlines())
     guide.run("--validate", retry=True)
+    guide.run("repair -pr;", retry=True)
     guide.run("getendpoints")
 
     with oracle.keep_writing():
@@ -312,6 +313,7 @@ def test_dead_node_is_replaced_over_tls(nodes: list[Node], tmp_path: Path) -> No
     wait_for_handoff([seed, dead], copies=2)
     Oracle([seed]).write("city", b"Paris")
     assert seed.request("PUT", "", b"no key").status_code == 400
+    assert seed.request("PUT", "key?query", b"value").status_code == 400
     dead.program.kill()
     assert seed.request("GET", "city").status_code == 503
     start(replacement, f"--replace={dead.host_id}", name=dead.host_id)

@@ -76,7 +76,7 @@ class Walkthrough:
             results = [self.execute(loop[2].replace("$n", value)) for value in loop[1].split()]
             return max(status for status, _ in results), "".join(output for _, output in results)
         command = self.substitute(command)
-        head, _, pipeline = command.partition(" | ")
+        head, _, pipeline = command.partition(" || ")[0].partition(" | ")
         program, *arguments = shlex.split(head)
         if program not in _PROGRAMS:
             return self._run_shell(re.sub(r"^python ", f"{shlex.quote(sys.executable)} ", command), "")
