@@ -36,6 +36,7 @@ from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
 from peerkit.rpc.admission import require_operator
 from peerkit.rpc.channels import fill_message
+from peerkit.tasks import shield_quietly
 
 logger = get_logger(__name__)
 
@@ -167,7 +168,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         logger.info("operation=%s started", name)
         self._operation_task = asyncio.create_task(work, name=name)
         self._operation_task.add_done_callback(self._on_operation_done)
-        return await self.await_response(context, asyncio.shield(self._operation_task))
+        return await self.await_response(context, shield_quietly(self._operation_task))
 
     def _on_operation_done(self, task: asyncio.Task[Any]) -> None:
         self._operation_task = None

@@ -36,6 +36,7 @@ from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowStore
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, Status
+from peerkit.tasks import shield_quietly
 
 if TYPE_CHECKING:
     from antientropy.cluster.signatures import RosterSignatures
@@ -196,13 +197,8 @@ class Ring:
         """
         task = asyncio.create_task(self._update(change), name="antientropy roster")
         self._commits.add(task)
-        task.add_done_callback(self._forget_commit)
-        await asyncio.shield(task)
-
-    def _forget_commit(self, task: asyncio.Task[None]) -> None:
-        self._commits.discard(task)
-        if not task.cancelled():
-            task.exception()  # The caller may have been cancelled, and asyncio would log the error as unhandled.
+        task.add_done_callback(self._commits.discard)
+        await shield_quietly(task)
 
     async def _update(self, change: Callable[[Roster], Roster]) -> None:
         async with self._lock:

@@ -51,6 +51,7 @@ from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import check_not_stale, compute_repair_version
 from antientropy.rpc.client import PeerClient
 from antientropy.rpc.codec import CompareResult, OpenSession, RejectionKind
+from peerkit.tasks import shield_quietly
 
 #: The timeout for closing a session on a peer. After a timeout, the peer closes the session when its lease expires.
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
@@ -584,7 +585,7 @@ async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:
     cancellation: asyncio.CancelledError | None = None
     while not task.done():
         try:
-            await asyncio.shield(task)
+            await shield_quietly(task)
         except asyncio.CancelledError as error:
             cancellation = error
     if cancellation is not None:

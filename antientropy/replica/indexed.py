@@ -40,6 +40,7 @@ from antientropy.limits import PENDING_CHANGES_MAX
 from antientropy.replica.undo_log import UndoLog
 from antientropy.stores.base import RowReader, RowStore
 from peerkit.logs import get_logger
+from peerkit.tasks import shield_quietly
 
 logger = get_logger(__name__)
 
@@ -158,7 +159,7 @@ async def open_in_thread(executor: Executor, open_snapshot: Callable[[], Replica
     """
     future = asyncio.get_running_loop().run_in_executor(executor, open_snapshot)
     try:
-        return await asyncio.shield(future)
+        return await shield_quietly(future)
     except asyncio.CancelledError:
         future.add_done_callback(_close_abandoned_snapshot)
         raise

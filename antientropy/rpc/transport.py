@@ -25,6 +25,7 @@ from google.protobuf.message import Message
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import Channels
+from peerkit.tasks import shield_quietly
 from peerkit.tls.credentials import Tls
 
 #: The full name of the gRPC service in ``repair.proto``.
@@ -252,9 +253,7 @@ class GrpcConnection:
             # If the caller is cancelled, let the call run until its deadline, because grpc.aio leaks cancelled calls
             # (https://github.com/grpc/grpc/issues/43360).
             task = asyncio.create_task(self._channels.call(self._endpoint, send, timeout_seconds))
-            # Nobody awaits an abandoned call, so asyncio would log its failure as an unhandled error.
-            task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
-            return cast("Message", await asyncio.shield(task))
+            return cast("Message", await shield_quietly(task))
 
     async def response_stream(
         self, method: str, request: Message, timeout_seconds: float, message_timeout_seconds: float

@@ -15,6 +15,7 @@ from antientropy.tables.dialects import open_database
 from antientropy.tables.dialects.base import Database
 from antientropy.tables.errors import ConnectionLostError, DatabaseError, Risk, TablesError
 from antientropy.tables.schema import Table
+from peerkit.tasks import shield_quietly
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -135,7 +136,7 @@ def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
         task = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
         _open_pairs.reset(token)
         try:
-            return await asyncio.shield(task)
+            return await shield_quietly(task)
         except asyncio.CancelledError as cancellation:
             while not task.done():
                 for pair in tuple(pairs):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import json
 import re
 from pathlib import Path
@@ -116,7 +117,7 @@ def test_data_dir_and_replace_are_normalized() -> None:
 
 
 def test_help_describes_every_setting_with_its_default() -> None:
-    descriptions = dict(re.findall(r"(?ms)^ {8}(\w+): (.*?)(?=^ {0,8}\S|^$)", GossipConfig.__doc__ or ""))
+    descriptions = dict(re.findall(r"(?ms)^ {4}(\w+): (.*?)(?=^ {0,4}\S|^$)", inspect.getdoc(GossipConfig) or ""))
     descriptions.pop("ConfigError", None)
     fields = {field.name: field.default for field in dataclasses.fields(GossipConfig)}
     assert list(descriptions) == list(fields), "the settings must be documented in field order"

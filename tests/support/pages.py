@@ -34,7 +34,7 @@ def parse_session(block: str) -> list[tuple[str, str]]:
 
 _IDENTIFIER = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{8,}\b")
 #: Addresses, times and other numbers, together with units that scale with the number.
-_NUMBER = re.compile(r"\d(?:[\d.,:]*\d)?(?: ?(?:[mµ]?s|[kKM]i?B|B)\b)?")
+_NUMBER = re.compile(r"\d(?:[\d.,:]*\d)?(?: ?(?:m?s|[kKM]i?B|B)\b)?")
 
 
 def assert_output_matches(documented: str, actual: str, *, exact: bool = False) -> None:

@@ -59,7 +59,7 @@ def test_signal_cancels_the_queries(
         finally:
             process.kill()
     expected = (0, 0) if verb == "watch" else (128 + stop_signal, 1)
-    assert (process.returncode, len(errors.splitlines())) == expected
+    assert (process.returncode, len(errors.splitlines())) == expected, errors
     _wait_until(lambda: not any(run_sql(url, active_query) for url in urls))
 
 

@@ -189,7 +189,7 @@ async def test_blocking_iteration_inside_an_event_loop_is_rejected() -> None:
 # -- forks -------------------------------------------------------------------------------------------------------------
 
 FORK_PROGRAM = """
-import os, sys
+import os, sys, warnings
 from gossiper import Gossiper, GossipConfig, LifecycleError
 
 def member():
@@ -223,6 +223,7 @@ def start():
 
 in_child(start)  # As with gunicorn --preload: created before the fork and started after it.
 with g:
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 warns about such a fork.
     in_child(assert_calls_are_rejected)
     assert g.publish({"a": "1"}) > 0
 """
