@@ -160,7 +160,11 @@ class Subscription(_Queue[Event]):
         """The number of dropped events that the consumer knows about. Only the consumer writes it."""
 
     def put(self, event: Event) -> None:
-        """Queue an event without blocking. Only the gossiper calls this method."""
+        """Queue an event without blocking. Only the gossiper calls this method.
+
+        Args:
+            event: The event to deliver.
+        """
         if self._closed:
             return
         if len(self._items) >= self._capacity:
@@ -187,7 +191,13 @@ class Subscription(_Queue[Event]):
 
 @dataclass(frozen=True, slots=True)
 class WatchedValue:
-    """An update to a watched key. ``value`` is None if the key was deleted or expired, or if the member departed."""
+    """An update to a watched key.
+
+    Attributes:
+        endpoint: The member that publishes the key.
+        key: The complete key, including the watched prefix.
+        value: The new value, or None if the key was deleted or has expired, or if the member has departed.
+    """
 
     endpoint: str
     key: str
