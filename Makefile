@@ -1,7 +1,7 @@
 # Every target installs the Python packages that it needs in .venv. PYTHON=python3.14 chooses the interpreter.
 #
 # `make test` also installs system packages with apt-get, if it runs as root or sudo needs no password: PostgreSQL,
-# MariaDB, PgBouncer, Redis, Prometheus, Chromium, iproute2 and systemd, where missing. It starts none of their services.
+# MariaDB, PgBouncer, Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd, where missing. It starts no service.
 # It puts kustomize and actionlint in build/ if micromamba or Go is present. TEST_NO_INSTALL=1 prevents all of this.
 # A test whose program is missing is skipped, or fails if TEST_NO_SKIPS=1, as in CI. See scripts/programs.py.
 .DEFAULT_GOAL := help

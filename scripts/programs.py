@@ -19,7 +19,9 @@ PREFIX: Final = Path(__file__).resolve().parent.parent / "build" / "programs"
 #: The Debian or Ubuntu package of each program. In Debian 12, promtool is part of the package prometheus.
 APT_PACKAGES: Final = {
     "chromium": "chromium",
+    "curl": "curl",
     "ip": "iproute2",
+    "jq": "jq",
     "mariadbd": "mariadb-server",
     "pgbouncer": "pgbouncer",
     "postgres": "postgresql",

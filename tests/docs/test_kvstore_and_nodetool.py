@@ -71,8 +71,14 @@ def test_commands_print_the_documented_output(
         exec(store.substitute(program), {})
         assert [capsys.readouterr().out] == find_code_blocks("kvstore.md", "text")
 
-        for command in ("status", "describecluster", "info", "failuredetector", "throttle", "jq"):
+        for command in ("status", "describecluster", "info", "throttle", "jq"):
             tool.run(command, retry=True)
+        # Which of its two peers the node watches depends on their ports.
+        command, documented = tool.take("failuredetector")
+        note = re.escape(documented.partition("\n\n")[2].strip())
+        table = re.compile(rf"Endpoint +Phi\n(127\S+ +(- \(up\)|\d+\.\d{{8}})\n){{2}}(\n{note}\n)?")
+        assert table.fullmatch(documented)
+        eventually(lambda: table.fullmatch(tool.execute(command)[1]), "both peers are listed", WAIT_SECONDS)
         eventually(lambda: tool.execute("nodetool repair")[0] == 0, "the replicas are in sync", WAIT_SECONDS)
 
         # Which evidence `why` has depends on which nodes monitor the third one, so only the verdict is compared.
