@@ -320,7 +320,8 @@ class RosterExchange:
         if ring.member.is_leaving:
             return "this node is leaving"
         if len(roster.staying_members) < roster.replication_factor:
-            return f"waiting for {roster.replication_factor} nodes to join, of which {len(roster.staying_members)} have"
+            count = len(roster.staying_members)
+            return f"waiting for {roster.replication_factor} nodes to join; the roster lists {count} so far"
         for view in gossiper.members():
             may_have_rows = (
                 view.get(DIGEST_KEY) is not None or view.host_id in roster.members or not view.states_version

@@ -392,7 +392,9 @@ def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool = Fa
     lines.append(format_field("  Repair ID", to_single_line(update.repair_id)))
     lines += _format_findings(update, verbose=verbose)
     if state in {"completed", "partial"}:
-        if mode == "preview":
+        if mode in {"preview", "validate"} and state == "partial" and not has_differences(update):
+            lines += ["", "The check is incomplete. No difference was found among the replicas that were compared"]
+        elif mode == "preview":
             lines += ["", *format_preview(update)]
         elif mode == "validate":
             lines += ["", "Validated data is inconsistent" if has_differences(update) else "Validated data is in sync"]

@@ -185,7 +185,7 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
         update = _follow_handoff(node, options, "Cleanup", handoff_timeout_seconds, continuation, keyspace=keyspace)
     options.show(
         {"endpoint": update.endpoint, "rows_dropped": update.rows_dropped},
-        f"The node holds only partitions that it owns; {format_count(update.rows_dropped, 'row')} dropped meanwhile",
+        f"The node holds only partitions that it owns; {format_count(update.rows_dropped, 'surplus row')} dropped",
     )
 
 

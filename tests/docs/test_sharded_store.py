@@ -254,7 +254,7 @@ def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
     assert_rows_are_on_exactly_their_owners(nodes, guide_rows | oracle.rows)
     assert all("rows" in json.loads(line) for line in guide.run("/status", retry=True).splitlines())
     guide.run("--validate", retry=True)
-    guide.run("repair -pr;", retry=True)
+    guide.run("REPAIR FAILED", retry=True)
     guide.run("getendpoints")
 
     with oracle.keep_writing():

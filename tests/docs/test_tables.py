@@ -108,20 +108,25 @@ def test_sequence_script_covers_every_schema(postgresql: SqlServer) -> None:
     assert run_sql(url, 'insert into clinic."Visits" default values returning "Id"') == [(8,)]
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-def test_view_converts_a_time_zone_or_fails(mariadb: SqlServer, postgresql: SqlServer, *, is_known: bool) -> None:
+@pytest.mark.parametrize(("is_known", "year"), [(True, 2026), (False, 2026), (True, 1965), (True, 2040)])
+def test_view_converts_a_time_zone_or_fails(
+    mariadb: SqlServer, postgresql: SqlServer, is_known: bool, year: int
+) -> None:
     """An offset stands for a known zone, because the test server has no time zone tables."""
     zone = "+01:00" if is_known else "Europe/Nowhere"
     check, view = (block.replace("Europe/Berlin", zone) for block in find_code_blocks(MIGRATION, "sql")[1:])
     table = "create table orders (id int primary key, customer_id int, status text, total int, placed_at {})"
     rows = "insert into orders values (1, 1, 'paid', 3, '{}'), (2, 1, 'open', 3, null)"
-    a = mariadb.new_database(table.format("datetime"), rows.format("2026-03-01 10:00:00"), view)
+    a = mariadb.new_database(table.format("datetime"), rows.format(f"{year}-03-01 10:00:00"), view)
     b = postgresql.new_database(table.format("timestamptz"), rows.format("2000-01-01 00:00:00+00"))
     assert (run_sql(a, check) != [(None,)]) == is_known
     (result,) = repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", apply=True, lag_seconds=0)
-    assert result.completed if is_known else "Subquery returns more than 1 row" in str(result.error)
-    expected = "2026-03-01 10:00:00+01" if is_known else "2000-01-01 00:00:00+00"
+    is_converted = is_known and year == 2026
+    assert result.completed if is_converted else "Subquery returns more than 1 row" in str(result.error)
+    expected = "2026-03-01 10:00:00+01" if is_converted else "2000-01-01 00:00:00+00"
     assert run_sql(b, f"select placed_at = '{expected}' from orders order by id") == [(True,), (None,)]
+    (rest,) = repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", where="id <> 1", lag_seconds=0)
+    assert rest.error is None
 
 
 @pytest.mark.parametrize("page", ["tables.md", MIGRATION])

@@ -323,6 +323,10 @@ async def test_differences_affect_the_exit_status_only_with_exit_code(repair: Ru
     with_flag.assert_error(3, "differ")
     assert with_flag.out.splitlines()[1:] == without_flag.out.splitlines()[1:]
     assert (partial_result.status, partial_result.err) == (4, "nodetool: one is down\n")
+    async with serve_node(FakeRepairService(updates=[replace(IN_SYNC_UPDATE, state=RepairState.PARTIAL)])) as port:
+        verdict = (await repair(port, mode)).out.partition("Repair ID")[2]
+    assert "incomplete" in verdict
+    assert "in sync" not in verdict
 
 
 # --- other outcomes
