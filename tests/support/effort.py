@@ -20,3 +20,9 @@ def scale_for_soak(count: int) -> int:
 def add_for_soak(*cases: T) -> tuple[T, ...]:
     """Return `cases` in ``make soak``, and nothing otherwise. They must be variants of cases that always run."""
     return cases if IS_SOAK else ()
+
+
+def only_in_soak(test: T) -> T:
+    """Collect `test` only in ``make soak``. Use this for checks of our own tools, never for a documented promise."""
+    vars(test)["__test__"] = IS_SOAK
+    return test
