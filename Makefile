@@ -35,7 +35,7 @@ mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monito
 guards: setup-dev  ## Remove each guard that SECURITY.md lists and check that its test fails: ARGS=--help (25 min)
 	@$(PYTHON_IN_VENV) -m scripts.guards $(ARGS)
 
-bench: setup-dev  ## Run the benchmarks (45 min): ARGS="exchange repair" selects some, ARGS=--write updates the docs
+bench: setup-dev  ## Run the benchmarks (1 hour): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
 
 check: setup-dev  ## Run the fast checks only: lint, types, import contracts, generated code

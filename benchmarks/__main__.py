@@ -1,6 +1,6 @@
 """Run the benchmarks: ``python -m benchmarks [NAME ...]`` or ``python -m benchmarks --write``.
 
-Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about 50 minutes.
+Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about an hour.
 
 ``--write`` runs all benchmarks and regenerates ``docs/measured.md``, its plots and the table in the README. It requires
 a clean checkout and all peers, and waits for an idle machine before each benchmark that measures real time. Results are

@@ -49,6 +49,7 @@ def main() -> int:
     reduced_count = str(max(1, options.seeds // SEEDS_PER_STORE))
     commands = [
         [*pytest, *property_test_files],
+        [*pytest, "-m", "process", "tests/project/test_benchmarks.py"],  # The last -m option applies.
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
         [*pytest, "tests/antientropy/tables/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],

@@ -4,7 +4,7 @@ Usage: ``python -m benchmarks.peers [--endpoints 10,100,1000] [--rows N] [--json
 
 Two tables show one complete exchange between the same two nodes (see ``benchmarks/states.py``): the size of all
 messages without transport overhead, and the CPU time of both nodes. Cassandra and chitchat exchange digests, as
-gossiper does. memberlist sends its full state, but only every few minutes.
+gossiper does. memberlist sends its full state, but at most every 30 seconds.
 
 The third table shows the bytes needed to find the differing rows in the same data set. Cassandra sends a complete
 Merkle tree however many rows differ. ``benchmarks/peers/__init__.py`` lists the required tools.

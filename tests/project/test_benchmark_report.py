@@ -1,0 +1,95 @@
+"""Tests that the published figures come from one complete run, and that an incomplete run publishes nothing."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks import __main__ as runner
+from benchmarks import report
+from benchmarks.common import Json
+
+RESULTS: Json = json.loads(report.RESULTS.read_text())
+
+
+def test_all_results_come_from_one_commit_and_machine() -> None:
+    assert set(RESULTS) == set(runner.NAMES)
+    (machine,) = {json.dumps(result["environment"] | {"date": ""}) for result in RESULTS.values()}
+    assert re.fullmatch("[0-9a-f]{10}", json.loads(machine)["commit"])
+    assert not any(result["skipped"] for result in RESULTS.values())
+
+
+def test_documents_show_every_stored_result() -> None:
+    sections, texts = report.build_sections(RESULTS), [document.read_text() for document in report.DOCUMENTS]
+    assert set(re.findall(r"<!-- (\w+) -->", "".join(texts))) == {*sections, "end"}
+    assert [report.replace_sections(text, sections) for text in texts] == texts
+
+
+def test_plots_show_the_stored_results(tmp_path: Path) -> None:
+    report.draw_plots(RESULTS, tmp_path)
+    drawn, committed = (
+        {path.name: path.read_text() for path in folder.iterdir()} for folder in (tmp_path, report.PLOTS)
+    )
+    assert len(drawn) == 3
+    assert drawn == committed
+
+
+class FakeRun:
+    """A run of ``--write`` whose benchmarks return the stored results immediately."""
+
+    def __init__(self) -> None:
+        self.commit = "0123456789"
+        self.overrides: dict[str, Json] = {}
+        self.calls: list[str] = []
+
+    def run_benchmark(self, name: str) -> Json:
+        self.calls.append(name)
+        return {"skipped": [], "environment": {"commit": self.commit}} | self.overrides.get(name, {})
+
+
+@pytest.fixture
+def fake_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeRun:
+    run = FakeRun()
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--write"])
+    monkeypatch.setattr(runner, "ROOT", tmp_path)
+    monkeypatch.setattr(runner, "run_benchmark", run.run_benchmark)
+    monkeypatch.setattr(runner, "collect_environment", lambda: {"commit": run.commit})
+    monkeypatch.setattr(runner, "measure_busy_share", lambda: 0.0)
+    monkeypatch.setattr(report, "RESULTS", tmp_path / "results.json")
+    monkeypatch.setattr(report, "main", lambda: None)
+    return run
+
+
+@pytest.mark.parametrize("defect", [{"skipped": ["etcd"]}, {"environment": {"commit": "0123456789-dirty"}}])
+def test_incomplete_run_writes_nothing_and_can_be_continued(fake_run: FakeRun, defect: Json) -> None:
+    fake_run.overrides["store"] = defect
+    assert runner.main() == 1
+    assert not report.RESULTS.exists()
+    fake_run.overrides, fake_run.calls = {}, []
+    assert runner.main() == 0
+    assert fake_run.calls == ["store"]
+    assert list(json.loads(report.RESULTS.read_text())) == list(runner.NAMES)
+
+
+def test_results_of_another_commit_are_not_reused(fake_run: FakeRun) -> None:
+    assert runner.main() == 0
+    fake_run.commit = "abcdefabcd"
+    assert runner.main() == 0
+    assert sorted(fake_run.calls) == sorted(2 * runner.NAMES)
+
+
+def test_real_time_is_not_measured_on_a_busy_machine(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "measure_busy_share", lambda: 0.5)
+    assert runner.main() == 1
+    assert set(fake_run.calls) == set(runner.SIMULATED)
+
+
+def test_uncommitted_changes_are_rejected(fake_run: FakeRun) -> None:
+    fake_run.commit += "-dirty"
+    with pytest.raises(SystemExit):
+        runner.main()
+    assert not fake_run.calls
