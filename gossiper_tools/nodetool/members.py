@@ -39,7 +39,7 @@ class Member:
     ring_member: RingMember | None = None
     """The member's entry in the ring of a sharded cluster, if it has one."""
     is_newcomer: bool = False
-    """Whether the member is a sharded node that the ring does not list yet."""
+    """This is True for a sharded node that the ring does not list yet."""
 
     @classmethod
     def from_view(cls, view: EndpointView) -> Member:
