@@ -23,7 +23,7 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run all checks and tests (10 to 14 min). Installs missing servers and Chromium with apt-get if it can
+test: setup-dev  ## Run all checks and tests (about 14 min). Installs missing servers and Chromium with apt-get if it can
 	@$(PYTHON_IN_VENV) -m scripts.check --tests -- $(ARGS)
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
