@@ -16,7 +16,6 @@ from importlib import import_module
 
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this package.
 if TYPE_CHECKING:
-    from antientropy.admin import RepairAdmin
     from antientropy.cluster.handoff import HandoffStatus
     from antientropy.cluster.node import ReplicaNode
     from antientropy.cluster.sharded import ShardedNode
@@ -49,9 +48,10 @@ if TYPE_CHECKING:
         WriteRejectedError,
     )
     from antientropy.limits import DIGESTS_PER_CHUNK_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-    from antientropy.membership import FixedMembership, Membership, ReplicatedRange, SelectedRange
-    from antientropy.metrics import RepairMetrics
-    from antientropy.models import (
+    from antientropy.repair.admin import RepairAdmin
+    from antientropy.repair.membership import FixedMembership, Membership, ReplicatedRange, SelectedRange
+    from antientropy.repair.metrics import RepairMetrics
+    from antientropy.repair.models import (
         FlowPreview,
         RangeSummary,
         RepairFault,
@@ -62,10 +62,10 @@ if TYPE_CHECKING:
         RepairUpdate,
         ReplicaDescription,
     )
+    from antientropy.repair.rpc.throttle import Throttle
+    from antientropy.repair.scheduler import RepairScheduler
+    from antientropy.repair.service import RepairService
     from antientropy.replica.indexed import Replica, ReplicaSnapshot
-    from antientropy.rpc.throttle import Throttle
-    from antientropy.scheduler import RepairScheduler
-    from antientropy.service import RepairService
     from antientropy.stores.base import (
         CLOSED_BUCKETS_KEY,
         ChangeListener,
@@ -160,8 +160,8 @@ __all__ = [
 
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES_BY_MODULE = {
-    ".admin": "RepairAdmin",
-    ".models": "FlowPreview RangeSummary RepairFault RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
+    ".repair.admin": "RepairAdmin",
+    ".repair.models": "FlowPreview RangeSummary RepairFault RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
     "RepairInfo RepairState",
     ".cluster.handoff": "HandoffStatus",
     ".cluster.node": "ReplicaNode",
@@ -174,18 +174,18 @@ _NAMES_BY_MODULE = {
     ".core.rows": "Changes Row RowDigests",
     ".core.schedule": "SchedulerSettings",
     ".core.tokens": "TokenRange",
-    ".membership": "FixedMembership Membership ReplicatedRange SelectedRange",
-    ".metrics": "RepairMetrics",
+    ".repair.membership": "FixedMembership Membership ReplicatedRange SelectedRange",
+    ".repair.metrics": "RepairMetrics",
     ".replica.indexed": "Replica ReplicaSnapshot",
-    ".scheduler": "RepairScheduler",
-    ".service": "RepairService",
+    ".repair.scheduler": "RepairScheduler",
+    ".repair.service": "RepairService",
     ".stores.base": "CLOSED_BUCKETS_KEY EnforcedWatermarks ChangeListener ScrubResult RowReader RowStore "
     "check_metadata check_row",
     ".limits": "DIGESTS_PER_CHUNK_MAX ROWS_PER_READ_MAX VALUE_BYTES_MAX",
     ".stores.lmdb": "LmdbRowStore",
     ".stores.memory": "MemoryRowStore",
     ".stores.template": "BaseRowReader BaseRowStore RowHeader StoreTransaction",
-    ".rpc.throttle": "Throttle",
+    ".repair.rpc.throttle": "Throttle",
     "peerkit.rpc.channels": "Channels listen new_server",
 }
 _MODULES_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.cluster.ring import DIGEST_KEY
-from antientropy.rpc.transport import GrpcTransport
+from antientropy.repair.rpc.transport import GrpcTransport
 from benchmarks.rows import build_row, version_at
 from gossiper import AsyncGossiper, GossipConfig
 

@@ -76,7 +76,7 @@ class WebPage(RequestGuard):
     Args:
         member: The member whose view of the cluster is shown.
         repairs: A function that returns the repair status of the application's token ranges, such as
-            ``antientropy.admin.build_repair_overview``. It may block.
+            ``antientropy.repair.admin.build_repair_overview``. It may block.
         ring: A function that returns the partitions of each member of a sharded cluster. It may block.
     """
 

@@ -12,7 +12,7 @@ import tempfile
 from importlib import resources
 from pathlib import Path
 
-import antientropy.metrics as antientropy
+import antientropy.repair.metrics as antientropy
 import gossiper.metrics as gossiper
 import gossiper_tools.kvstore.metrics as kvstore
 

@@ -51,7 +51,10 @@ TARGETS: Final = {
     "roster": ("antientropy/core/roster.py", "antientropy/core/test_roster.py"),
     "placement": ("antientropy/core/placement.py", "antientropy/core/test_placement.py"),
     "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
-    "maintenance": ("antientropy/maintenance.py", "antientropy/test_maintenance.py antientropy/test_scrub.py"),
+    "maintenance": (
+        "antientropy/repair/maintenance.py",
+        "antientropy/repair/test_maintenance.py antientropy/repair/test_scrub.py",
+    ),
     "table_values": ("antientropy/tables/values.py", "antientropy/tables/test_value_forms.py"),
     "sequences": ("antientropy/tables/sequences.py", "antientropy/tables/test_sequence_plan.py"),
     "coordinator": (

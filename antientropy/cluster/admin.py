@@ -13,15 +13,15 @@ from typing import Any, Final, Protocol
 import grpc
 import grpc.aio
 
-from antientropy.admin import Context, RepairAdmin
 from antientropy.cluster.handoff import HandoffStatus
 from antientropy.cluster.ring import DIGEST_KEY, PARTITION_RANGES
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, partition_of
 from antientropy.core.roster import LISTED_STATES, Member, PartitionState, Roster
 from antientropy.errors import ClusterError, StoreError
-from antientropy.scheduler import RepairScheduler
-from antientropy.service import RepairService
+from antientropy.repair.admin import Context, RepairAdmin
+from antientropy.repair.scheduler import RepairScheduler
+from antientropy.repair.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError, RemovalTarget, Status

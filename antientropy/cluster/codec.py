@@ -11,7 +11,7 @@ from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster
 from antientropy.errors import PeerMessageError
 from antientropy.limits import REMOVAL_PROOFS_MAX, REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
-from antientropy.rpc.codec import ENDPOINT_BYTES_MAX
+from antientropy.repair.rpc.codec import ENDPOINT_BYTES_MAX
 from antientropy.v1 import repair_pb2 as pb
 
 #: The maximum length of a host ID or a placement key, which are UUIDs.

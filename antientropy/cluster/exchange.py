@@ -24,9 +24,9 @@ from antientropy.core.roster import Member, PartitionState, Roster
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
 from antientropy.errors import PeerMessageError
-from antientropy.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
-from antientropy.rpc.transport import CallError
-from antientropy.service import RepairService
+from antientropy.repair.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
+from antientropy.repair.rpc.transport import CallError
+from antientropy.repair.service import RepairService
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, EndpointView, GossipError, Status
 from peerkit.logs import LogLimiter, get_logger

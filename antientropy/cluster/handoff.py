@@ -35,10 +35,10 @@ from antientropy.core.roster import (
 from antientropy.core.tokens import BUCKET_LEVEL, node_span
 from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import RepairError
-from antientropy.membership import SelectedRange
-from antientropy.models import RepairOptions, RepairState, RepairUpdate
+from antientropy.repair.membership import SelectedRange
+from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
+from antientropy.repair.service import RepairService
 from antientropy.replica.indexed import in_thread
-from antientropy.service import RepairService
 from antientropy.stores.base import RowStore
 from peerkit.logs import get_logger
 

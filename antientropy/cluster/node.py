@@ -17,16 +17,16 @@ from typing import Any, ClassVar, Final, Self
 
 import grpc.aio
 
-from antientropy.admin import RepairAdmin, build_repair_overview
 from antientropy.config import RepairConfig
 from antientropy.core.schedule import SchedulerSettings
 from antientropy.errors import ClusterError, ConfigError
-from antientropy.membership import Membership
-from antientropy.metrics import TEXTS
+from antientropy.repair.admin import RepairAdmin, build_repair_overview
+from antientropy.repair.membership import Membership
+from antientropy.repair.metrics import TEXTS
+from antientropy.repair.rpc.transport import PeerTransport
+from antientropy.repair.scheduler import RepairScheduler
+from antientropy.repair.service import RepairService
 from antientropy.replica.indexed import Replica
-from antientropy.rpc.transport import PeerTransport
-from antientropy.scheduler import RepairScheduler
-from antientropy.service import RepairService
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError
 from gossiper.admin import Application, GossipAdmin

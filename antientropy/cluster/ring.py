@@ -31,7 +31,7 @@ from antientropy.core.roster import (
 from antientropy.core.tokens import BUCKET_LEVEL, node_range
 from antientropy.core.tombstones import Buckets
 from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
-from antientropy.membership import ReplicatedRange
+from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowStore
 from antientropy.v1 import repair_pb2 as pb

@@ -41,8 +41,8 @@ from antientropy.errors import (
     WriteRejectedError,
 )
 from antientropy.limits import REPLICAS_MAX
+from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.replica.indexed import in_thread
-from antientropy.rpc.transport import PeerTransport
 from antientropy.stores.base import RowStore
 from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport
 from gossiper.admin import Application

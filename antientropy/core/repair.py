@@ -1,7 +1,7 @@
 """The state machine that drives a repair session until all replicas of a range are equal.
 
 It has no I/O and no clock. This node is replica 0, and its peers are replicas 1, 2 and so on.
-:class:`~antientropy.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes the step,
+:class:`~antientropy.repair.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes the step,
 reports the outcome, and repeats. The steps are:
 
 * ``Compare``: compare the roots. If all are equal, the session finishes after one round trip per peer.

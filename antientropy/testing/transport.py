@@ -10,7 +10,7 @@ from typing import Final
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from antientropy.rpc.transport import METHODS, CallError, MethodKind, PeerHandler
+from antientropy.repair.rpc.transport import METHODS, CallError, MethodKind, PeerHandler
 from peerkit.rpc.fake_network import MemoryNetwork
 
 #: The name under which the repair service is registered on the in-memory network.
@@ -43,7 +43,7 @@ def serve(network: MemoryNetwork, endpoint: str, handler: PeerHandler) -> None:
 
 
 class MemoryTransport:
-    """A :class:`~antientropy.rpc.transport.PeerTransport` that uses the in-memory network.
+    """A :class:`~antientropy.repair.rpc.transport.PeerTransport` that uses the in-memory network.
 
     Args:
         network: The network that all replicas share.
@@ -63,7 +63,7 @@ class MemoryTransport:
 
 
 class MemoryConnection:
-    """A :class:`~antientropy.rpc.transport.PeerConnection` that uses the in-memory network."""
+    """A :class:`~antientropy.repair.rpc.transport.PeerConnection` that uses the in-memory network."""
 
     def __init__(self, network: MemoryNetwork, source: str, endpoint: str) -> None:
         self._network = network

@@ -43,8 +43,8 @@ from typing import Final
 
 from antientropy.core.tombstones import PURGE_WATERMARK_KEY, decode_versions, merge_versions
 from antientropy.errors import AntiEntropyError, StoreError
-from antientropy.models import RepairState
-from antientropy.service import RepairService
+from antientropy.repair.models import RepairState
+from antientropy.repair.service import RepairService
 from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX

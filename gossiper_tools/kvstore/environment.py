@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from antientropy.cluster.node import ReplicaNode
-from antientropy.membership import Membership
+from antientropy.repair.membership import Membership
 from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore
 from gossiper import AsyncGossiper, GossipConfig

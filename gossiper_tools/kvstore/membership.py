@@ -13,7 +13,7 @@ from typing import Final
 
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.membership import ReplicatedRange
+from antientropy.repair.membership import ReplicatedRange
 from gossiper import ApplicationState, AsyncGossiper, EndpointView, Status
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.coordinator import Placement

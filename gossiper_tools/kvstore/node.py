@@ -21,8 +21,8 @@ import grpc.aio
 
 from antientropy.cluster.node import ReplicaNode
 from antientropy.errors import AntiEntropyError, ClusterError, StoreClosedError, StoreError, StoreInUseError
+from antientropy.repair.service import RepairService
 from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
-from antientropy.service import RepairService
 from gossiper import (
     ApplicationState,
     AsyncGossiper,

@@ -28,7 +28,7 @@ PAGE = "repair.md"
 
 
 def test_every_code_block_has_a_test() -> None:
-    """tests/antientropy/test_free_tokens.py runs the block that defines ``hand_off``."""
+    """tests/antientropy/repair/test_free_tokens.py runs the block that defines ``hand_off``."""
     assert len(find_code_blocks(PAGE)) == 6
 
 

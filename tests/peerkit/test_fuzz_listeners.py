@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from kv_nodes import InProcessNodes, create_client
 
-from antientropy.rpc.codec import hash_replicas
+from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2

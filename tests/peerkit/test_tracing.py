@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from antientropy.models import RepairOptions
+from antientropy.repair.models import RepairOptions
 from gossiper_tools.kvstore import KvStoreConfig, KvStoreNode
 from gossiper_tools.kvstore.v1 import kvstore_pb2, kvstore_pb2_grpc
 from peerkit.rpc.channels import open_channel

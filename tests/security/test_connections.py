@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
-from antientropy.rpc.transport import METHODS, CallError
-from antientropy.rpc.transport import GrpcTransport as RepairTransport
+from antientropy.repair.rpc.transport import METHODS, CallError
+from antientropy.repair.rpc.transport import GrpcTransport as RepairTransport
 from antientropy.v1 import repair_pb2
 from gossiper import AsyncGossiper, GossipConfig, TransportError
 from gossiper.core.messages import Heartbeat, Sender, WatchRequest

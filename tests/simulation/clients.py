@@ -12,7 +12,7 @@ from antientropy.core.modes import RepairMode, Strategy
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
-from antientropy.models import RepairOptions, RepairState, RepairUpdate
+from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.errors import KvStoreError, StoppingError

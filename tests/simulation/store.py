@@ -18,7 +18,7 @@ from antientropy.cluster.node import ReplicaNode
 from antientropy.config import RepairConfig
 from antientropy.core.rows import Row
 from antientropy.errors import StoreClosedError
-from antientropy.membership import Membership
+from antientropy.repair.membership import Membership
 from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowStore
 from antientropy.stores.lmdb import LmdbRowStore

@@ -17,11 +17,11 @@ from simulated_nodes import SimulatedNodes, run_scenario
 from antientropy.cluster import ring
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff
-from antientropy.coordinator.coordinator import RepairCoordinator
-from antientropy.coordinator.session import RepairSession
 from antientropy.core import roster, tombstones
 from antientropy.core.rows import Row
-from antientropy.maintenance import Maintenance
+from antientropy.repair.coordinator.coordinator import RepairCoordinator
+from antientropy.repair.coordinator.session import RepairSession
+from antientropy.repair.maintenance import Maintenance
 from antientropy.stores.template import BaseRowStore
 from gossiper.core import state, versions
 from gossiper.core.engine import GossipEngine

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, cast
 
 from commands import serve_admin
 
-from antientropy.admin import RepairAdmin
 from antientropy.config import RepairConfig
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import UnknownKeyspaceError
-from antientropy.models import (
+from antientropy.repair.admin import RepairAdmin
+from antientropy.repair.models import (
     FlowPreview,
     RangeSummary,
     RepairInfo,
@@ -30,11 +30,11 @@ from antientropy.models import (
     ScheduledRange,
     ScheduleStatus,
 )
-from antientropy.rpc.throttle import Throttle, ThrottleStatus
+from antientropy.repair.rpc.throttle import Throttle, ThrottleStatus
 
 if TYPE_CHECKING:
-    from antientropy.scheduler import RepairScheduler
-    from antientropy.service import RepairService
+    from antientropy.repair.scheduler import RepairScheduler
+    from antientropy.repair.service import RepairService
 
 NOW = 1_767_323_045.0
 LOCAL = "127.0.0.1:7000"

@@ -19,14 +19,14 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row
 from antientropy.core.sync_plan import Difference
 from antientropy.core.tokens import TokenRange
-from antientropy.membership import ReplicatedRange
-from antientropy.models import RepairStatistics
-from antientropy.participant.handlers import PeerService
-from antientropy.participant.sessions import new_session_id
+from antientropy.repair.membership import ReplicatedRange
+from antientropy.repair.models import RepairStatistics
+from antientropy.repair.participant.handlers import PeerService
+from antientropy.repair.participant.sessions import new_session_id
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.client import PeerClient, RetryPolicy
+from antientropy.repair.rpc.transport import METHODS, MethodKind
 from antientropy.replica.indexed import Replica
-from antientropy.rpc import codec
-from antientropy.rpc.client import PeerClient, RetryPolicy
-from antientropy.rpc.transport import METHODS, MethodKind
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.testing.transport import MemoryTransport, serve
 from antientropy.v1 import repair_pb2 as pb

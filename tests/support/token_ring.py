@@ -23,8 +23,8 @@ from antientropy import (
     TokenRange,
     token_of,
 )
-from antientropy.coordinator.coordinator import RepairedCallback
 from antientropy.core.tokens import TOKEN_MAX
+from antientropy.repair.coordinator.coordinator import RepairedCallback
 from antientropy.testing.transport import MemoryTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 

@@ -12,7 +12,7 @@ from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.core.roster import Member, Roster
 from antientropy.errors import PeerMessageError
 from antientropy.limits import METADATA_BYTES_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
-from antientropy.rpc.transport import CallError
+from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 
 MEMBER = Member(

@@ -22,7 +22,7 @@ from antientropy import (
 )
 from antientropy.core.roster import PartitionState
 from antientropy.core.tombstones import Watermarks
-from antientropy.maintenance import Maintenance
+from antientropy.repair.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError
 

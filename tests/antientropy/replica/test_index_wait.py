@@ -10,8 +10,8 @@ import pytest
 from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
 from antientropy import MemoryRowStore, RepairConfig, RepairState, StoreError
-from antientropy.coordinator import session
-from antientropy.participant import validation
+from antientropy.repair.coordinator import session
+from antientropy.repair.participant import validation
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing
 

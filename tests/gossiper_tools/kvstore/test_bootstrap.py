@@ -10,8 +10,8 @@ import pytest
 
 from antientropy.core.rows import Row
 from antientropy.errors import RepairError, RepairRunningError, StoreFullError
-from antientropy.models import RepairState, RepairStatistics, RepairUpdate
-from antientropy.service import RepairService
+from antientropy.repair.models import RepairState, RepairStatistics, RepairUpdate
+from antientropy.repair.service import RepairService
 from antientropy.stores.memory import MemoryRowStore
 from gossiper.testing import run
 from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, Bootstrap, ReplicaStatus, is_sync_sufficient

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.membership import ReplicatedRange
+from antientropy.repair.membership import ReplicatedRange
 from gossiper import AsyncGossiper, EndpointView
 from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.testing import MemoryCluster, run

@@ -13,7 +13,7 @@ from kv_nodes import InProcessNodes, create_client, wait_until
 
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
-from antientropy.models import RepairState, RepairUpdate
+from antientropy.repair.models import RepairState, RepairUpdate
 from gossiper_tools.kvstore import KvStoreNode
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.versions import version_at

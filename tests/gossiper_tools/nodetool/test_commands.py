@@ -25,7 +25,7 @@ from fake_repair import FULL, NOW, FakeRepairService, serve_repair_admin
 from unserved_admin import UnimplementedGossipAdmin
 from unserved_repair import UnimplementedRepairAdmin
 
-from antientropy.models import RangeSummary
+from antientropy.repair.models import RangeSummary
 from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1 import admin_pb2_grpc as repair_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2

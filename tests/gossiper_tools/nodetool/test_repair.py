@@ -43,7 +43,7 @@ from antientropy.errors import (
     StoreFullError,
     UnknownKeyspaceError,
 )
-from antientropy.models import FlowPreview, RepairFault, RepairOptions, RepairState, RepairUpdate
+from antientropy.repair.models import FlowPreview, RepairFault, RepairOptions, RepairState, RepairUpdate
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc

@@ -24,8 +24,8 @@ from fake_repair import (
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
-from antientropy.models import RangeSummary, RepairState, ScheduledRange
-from antientropy.rpc.throttle import ThrottleStatus
+from antientropy.repair.models import RangeSummary, RepairState, ScheduledRange
+from antientropy.repair.rpc.throttle import ThrottleStatus
 from antientropy.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool import repair_report
 from gossiper_tools.nodetool.repair_report import format_duration, format_percent, format_range, format_rough_duration

@@ -13,13 +13,13 @@ from unittest.mock import patch
 from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode
 from antientropy.cluster.admin import JOINING_KEY
 from antientropy.cluster.ring import DIGEST_KEY
-from antientropy.coordinator.coordinator import RepairCoordinator
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
 from antientropy.core.roster import PartitionState
 from antientropy.core.tokens import BUCKET_LEVEL, node_span
 from antientropy.errors import AntiEntropyError
-from antientropy.membership import SelectedRange
+from antientropy.repair.coordinator.coordinator import RepairCoordinator
+from antientropy.repair.membership import SelectedRange
 from gossiper import GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
@@ -244,7 +244,7 @@ class ShardedWorld(World):
         with ExitStack() as stack:
             stack.enter_context(patch("antientropy.core.roster.assign_owners", assign_blocks))
             stack.enter_context(patch.object(RepairCoordinator, "run", run_and_check))
-            stack.enter_context(patch("antientropy.service.Replica", SynchronousReplica))
+            stack.enter_context(patch("antientropy.repair.service.Replica", SynchronousReplica))
             yield
 
     def _list_expectations(self, repair: RepairCoordinator) -> Iterator[tuple[bytes, dict[Disk, int]]]:

@@ -1,0 +1,462 @@
+"""The operator interfaces of repair: the ``antientropy.v1.RepairAdminService`` and the data for the status page.
+
+Register the service on the admin listener only.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from enum import Enum
+from typing import Any, Final, NoReturn, TypeVar
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from antientropy.core.modes import RepairMode
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import (
+    RepairError,
+    RepairRequestError,
+    ServiceStoppedError,
+    StoreError,
+    UnknownKeyspaceError,
+)
+from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
+from antientropy.repair.models import RepairInfo, RepairOptions, RepairState
+from antientropy.repair.scheduler import RepairScheduler
+from antientropy.repair.service import RepairService
+from antientropy.v1 import admin_pb2 as pb
+from antientropy.v1 import admin_pb2_grpc
+from peerkit.rpc.admission import require_operator
+from peerkit.rpc.channels import fill_message
+
+MessageT = TypeVar("MessageT", bound=Message)
+Context = grpc.aio.ServicerContext[Any, Any]
+
+#: The maximum number of ranges in a request. A node holds at most a few hundred, so more indicates a bug in the client.
+REQUEST_RANGES_MAX: Final = 1_024
+#: The maximum length of an endpoint or data center name. It comfortably fits a DNS name, a colon and a port.
+NAME_LENGTH_MAX: Final = 300
+REPAIR_ID_LENGTH_MAX: Final = 64
+HISTORY_LIMIT_DEFAULT: Final = 20
+
+_ENUM_NUMBERS: Final[dict[Enum, int]] = {
+    **{mode: pb.RepairMode.Value(f"REPAIR_MODE_{mode.name}") for mode in RepairMode},
+    **{state: pb.RepairState.Value(f"REPAIR_STATE_{state.name}") for state in RepairState},
+}
+_MODES_BY_NUMBER: Final = {0: RepairMode.REPAIR} | {_ENUM_NUMBERS[mode]: mode for mode in RepairMode}
+#: The status code for each error, most specific first. Other repair errors are conflicts with ongoing operations.
+_STATUS_CODES: Final = (
+    (UnknownKeyspaceError, grpc.StatusCode.NOT_FOUND),
+    (RepairRequestError, grpc.StatusCode.INVALID_ARGUMENT),
+    (ServiceStoppedError, grpc.StatusCode.UNAVAILABLE),
+    (StoreError, grpc.StatusCode.FAILED_PRECONDITION),
+    (RepairError, grpc.StatusCode.ABORTED),
+)
+
+
+@asynccontextmanager
+async def _abort_on_error(context: Context) -> AsyncIterator[None]:
+    """Abort the call with the matching status code if the block raises a repair or store error."""
+    try:
+        yield
+    except (RepairError, StoreError) as error:
+        code = next(code for error_type, code in _STATUS_CODES if isinstance(error, error_type))
+        await context.abort(code, str(error))
+
+
+def _raise_unreachable() -> NoReturn:
+    raise AssertionError("unreachable: context.abort() always raises")
+
+
+class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
+    """The gRPC service through which ``nodetool`` controls a :class:`RepairService`.
+
+    If the service has ``tls``, every call over the network needs an operator's certificate, even while TLS is optional.
+    Otherwise, register it on a server that only operators can reach, and not on the server that peers use.
+
+    Args:
+        service: The repair service to administer.
+        scheduler: The repair scheduler, if the node has one.
+        clock: A function that returns the current time in seconds since the epoch. Use the same clock as the service.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairAdmin, RepairService, new_server
+        >>> async def main():
+        ...     membership = FixedMembership("127.0.0.1:7100", [])
+        ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
+        ...         server = new_server(calls_max=100)
+        ...         port = server.add_insecure_port("127.0.0.1:0")
+        ...         RepairAdmin(service).register(server)
+        ...         await server.start()
+        ...         print(f"nodetool can connect to port {port}")
+        ...         await server.stop(None)
+        >>> asyncio.run(main())
+        nodetool can connect to port ...
+    """
+
+    def __init__(
+        self,
+        service: RepairService,
+        scheduler: RepairScheduler | None = None,
+        *,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._service = service
+        self._scheduler = scheduler
+        self._clock = clock
+
+    def register(self, server: grpc.aio.Server) -> None:
+        """Register the admin service on a gRPC server.
+
+        Args:
+            server: A server that has not been started yet.
+        """
+        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(
+            self, require_operator(server, self._service.config.credentials())
+        )
+
+    async def DescribeReplica(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.DescribeReplicaRequest, context: Context
+    ) -> pb.DescribeReplicaResponse:
+        """Describe this node's replica of a keyspace.
+
+        Args:
+            request: The keyspace, which may be omitted if there is only one.
+            context: The gRPC context of the call.
+
+        Returns:
+            The row and tombstone counts, the root hash and the replicas.
+        """
+        async with _abort_on_error(context):
+            replica = await self._service.describe(self._resolve_keyspace(request.keyspace))
+            return pb.DescribeReplicaResponse(
+                keyspace=replica.keyspace,
+                row_count=replica.root.count,
+                tombstone_count=replica.tombstone_count,
+                root_digest=replica.root.digest,
+                tree_depth=replica.tree_depth,
+                replication_factor=replica.replication_factor,
+                replicas=replica.replicas,
+                stored_bytes=replica.stored_bytes,
+                held_ratio=replica.held_ratio,
+                held_ratios=replica.held_ratios,
+            )
+        _raise_unreachable()
+
+    async def Repair(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.RepairRequest, context: Context
+    ) -> AsyncIterator[pb.RepairUpdate]:
+        """Run a repair with this node as the coordinator. Cancelling the call cancels the repair.
+
+        Args:
+            request: The keyspace and the repair options.
+            context: The gRPC context of the call.
+
+        Yields:
+            Progress updates. The last one has a final state.
+        """
+        async with _abort_on_error(context):
+            options = _parse_options(request)
+            keyspace = self._resolve_keyspace(request.keyspace)
+            async with aclosing(self._service.repair(keyspace, options)) as updates:
+                async for update in updates:
+                    yield encode_report(pb.RepairUpdate(keyspace=keyspace), update)
+
+    async def ListRepairs(  # noqa: N802 - the name is defined by the gRPC service
+        self,
+        request: pb.ListRepairsRequest,  # noqa: ARG002 - the message has no fields
+        context: Context,  # noqa: ARG002 - this call cannot fail
+    ) -> pb.ListRepairsResponse:
+        """List the repairs that this node is coordinating.
+
+        Args:
+            request: An empty message.
+            context: The gRPC context of the call.
+
+        Returns:
+            The running repairs, oldest first.
+        """
+        repairs = sorted(await self._service.active_repairs(), key=lambda repair: repair.started_at)
+        return pb.ListRepairsResponse(now=self._clock(), repairs=_encode_repairs(repairs))
+
+    async def ListHistory(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.ListHistoryRequest, context: Context
+    ) -> pb.ListHistoryResponse:
+        """List the finished repairs that this node coordinated.
+
+        Args:
+            request: The maximum number of repairs to return.
+            context: The gRPC context of the call.
+
+        Returns:
+            The finished repairs, most recent first.
+
+        Raises:
+            RepairRequestError: The limit is too high. The client receives this as INVALID_ARGUMENT.
+        """
+        async with _abort_on_error(context):
+            if request.limit > HISTORY_REPAIRS_MAX:
+                raise RepairRequestError(f"limit must be at most {HISTORY_REPAIRS_MAX}, got {request.limit}")
+            repairs = await self._service.history(request.limit or HISTORY_LIMIT_DEFAULT)
+            return pb.ListHistoryResponse(now=self._clock(), repairs=_encode_repairs(repairs))
+        _raise_unreachable()
+
+    async def CancelRepairs(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.CancelRepairsRequest, context: Context
+    ) -> pb.CancelRepairsResponse:
+        """Cancel one running repair, or all of them.
+
+        Args:
+            request: A request that sets either ``repair_id`` (an ID or a unique prefix) or the ``all`` flag.
+            context: The gRPC context of the call.
+
+        Returns:
+            The repairs that were cancelled.
+
+        Raises:
+            RepairRequestError: The request sets both fields or neither, or the ID does not match exactly one repair.
+                The client receives this as INVALID_ARGUMENT.
+        """
+        async with _abort_on_error(context):
+            if request.all == bool(request.repair_id):
+                raise RepairRequestError("specify exactly one of repair_id and all")
+            active_repairs = await self._service.active_repairs()
+            targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
+            for repair in targets:
+                await self._service.cancel(repair.repair_id)
+            finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
+            cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
+            return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
+        _raise_unreachable()
+
+    async def SummarizeRepairs(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.SummarizeRepairsRequest, context: Context
+    ) -> pb.SummarizeRepairsResponse:
+        """Report when each range was last repaired.
+
+        Args:
+            request: The keyspace, which may be omitted to include all keyspaces.
+            context: The gRPC context of the call.
+
+        Returns:
+            One summary for each range that this node holds.
+        """
+        async with _abort_on_error(context):
+            keyspaces = (
+                [self._resolve_keyspace(request.keyspace)] if request.keyspace else sorted(self._service.keyspaces)
+            )
+            response = pb.SummarizeRepairsResponse(now=self._clock())
+            if self._scheduler is not None:
+                await self._scheduler.refresh()
+            for keyspace in keyspaces:
+                summaries = await self._service.summarize(keyspace, ask_peers=True)
+                if self._scheduler is not None:
+                    summaries = self._scheduler.annotate(summaries)
+                response.ranges.extend(encode_report(pb.RangeSummary(), summary) for summary in summaries)
+            return response
+        _raise_unreachable()
+
+    async def GetThrottle(  # noqa: N802 - the name is defined by the gRPC service
+        self,
+        request: pb.GetThrottleRequest,  # noqa: ARG002 - the message has no fields
+        context: Context,  # noqa: ARG002 - this call cannot fail
+    ) -> pb.GetThrottleResponse:
+        """Return the bandwidth limit for repair.
+
+        Args:
+            request: An empty message.
+            context: The gRPC context of the call.
+
+        Returns:
+            The current limit.
+        """
+        return pb.GetThrottleResponse(throttle=encode_report(pb.Throttle(), self._service.throttle.status()))
+
+    async def SetThrottle(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.SetThrottleRequest, context: Context
+    ) -> pb.SetThrottleResponse:
+        """Change the bandwidth limit for repair, with immediate effect.
+
+        Args:
+            request: The new limit in bytes per second, or 0 for no limit. If it is unset, the limit does not change.
+            context: The gRPC context of the call.
+
+        Returns:
+            The limit that is now in effect.
+        """
+        throttle = self._service.throttle
+        async with _abort_on_error(context):
+            if request.HasField("bytes_per_second"):
+                throttle.set_limit(request.bytes_per_second or None)
+            return pb.SetThrottleResponse(throttle=encode_report(pb.Throttle(), throttle.status()))
+        _raise_unreachable()
+
+    async def GetSchedule(  # noqa: N802 - the name is defined by the gRPC service
+        self,
+        request: pb.GetScheduleRequest,  # noqa: ARG002 - the message has no fields
+        context: Context,
+    ) -> pb.GetScheduleResponse:
+        """Return the repair schedule. The call fails with UNIMPLEMENTED if the node has no scheduler.
+
+        Args:
+            request: An empty message.
+            context: The gRPC context of the call.
+
+        Returns:
+            The current status of the schedule.
+        """
+        scheduler = await self._require_scheduler(context)
+        await scheduler.refresh()
+        return pb.GetScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
+
+    async def PauseSchedule(  # noqa: N802 - the name is defined by the gRPC service
+        self, request: pb.PauseScheduleRequest, context: Context
+    ) -> pb.PauseScheduleResponse:
+        """Pause or resume scheduled repairs. The call fails with UNIMPLEMENTED if the node has no scheduler.
+
+        Args:
+            request: Whether to pause or to resume.
+            context: The gRPC context of the call.
+
+        Returns:
+            The status of the schedule after the change.
+        """
+        scheduler = await self._require_scheduler(context)
+        if request.paused:
+            scheduler.pause()
+        else:
+            scheduler.resume()
+        await scheduler.refresh()
+        return pb.PauseScheduleResponse(schedule=encode_report(pb.Schedule(now=self._clock()), scheduler.status()))
+
+    async def _require_scheduler(self, context: Context) -> RepairScheduler:
+        if self._scheduler is None:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no repair schedule")
+            _raise_unreachable()
+        return self._scheduler
+
+    def _resolve_keyspace(self, keyspace: str) -> str:
+        """Return the requested keyspace, or the only keyspace if the request does not name one."""
+        if len(keyspace.encode()) > KEYSPACE_BYTES_MAX:
+            raise RepairRequestError(
+                f"keyspace name must be at most {KEYSPACE_BYTES_MAX} bytes long, got {len(keyspace.encode())}"
+            )
+        if keyspace:
+            return keyspace
+        if len(self._service.keyspaces) != 1:
+            raise RepairRequestError(f"specify one of these keyspaces: {', '.join(sorted(self._service.keyspaces))}")
+        return self._service.keyspaces[0]
+
+
+def _find_repair(prefix: str, repairs: list[RepairInfo]) -> RepairInfo:
+    """Return the only repair whose ID starts with ``prefix``."""
+    if not 0 < len(prefix) <= REPAIR_ID_LENGTH_MAX or not prefix.isascii() or not prefix.isprintable():
+        raise RepairRequestError(
+            "invalid repair ID: expected an ID shown by 'nodetool repair_admin list', or a prefix of one"
+        )
+    matches = [repair for repair in repairs if repair.repair_id.startswith(prefix.lower())]
+    if not matches:
+        raise RepairRequestError(
+            f"no running repair on this node has an ID that starts with {prefix}; "
+            "run 'nodetool repair_admin list' on the node that coordinates the repair"
+        )
+    if len(matches) > 1:
+        examples = ", ".join(sorted(repair.repair_id for repair in matches)[:3])
+        raise RepairRequestError(f"{len(matches)} repair IDs start with {prefix} ({examples}); use a longer prefix")
+    return matches[0]
+
+
+def _encode_repairs(repairs: list[RepairInfo]) -> list[pb.RepairInfo]:
+    return [encode_report(pb.RepairInfo(), repair) for repair in repairs]
+
+
+# --- request validation, which finishes before any work starts ---
+
+
+def _parse_options(request: pb.RepairRequest) -> RepairOptions:
+    """Return the validated options of a repair request.
+
+    Raises:
+        RepairRequestError: A value is out of bounds, or the mode is unknown to this release.
+    """
+    if len(request.token_ranges) > REQUEST_RANGES_MAX:
+        raise RepairRequestError(
+            f"too many token ranges: expected at most {REQUEST_RANGES_MAX}, got {len(request.token_ranges)}"
+        )
+    for token_range in request.token_ranges:
+        if token_range.first > token_range.last:
+            raise RepairRequestError(
+                f"invalid token range: first token {token_range.first} is greater than last token {token_range.last}"
+            )
+    mode = _MODES_BY_NUMBER.get(request.mode)
+    if mode is None:
+        raise RepairRequestError(f"repair mode {request.mode} is not supported by this release")
+    return RepairOptions(
+        token_ranges=tuple(TokenRange(token_range.first, token_range.last) for token_range in request.token_ranges),
+        primary_only=request.primary_only,
+        peers=_validate_names(request.peers, "replica", REPLICAS_MAX),
+        datacenters=_validate_names(request.datacenters, "data center", REPLICAS_MAX),
+        mode=mode,
+        full=request.full,
+        force=request.force,
+        trace=request.trace,
+    )
+
+
+def _validate_names(names: Sequence[str], label: str, count_max: int) -> tuple[str, ...]:
+    if len(names) > count_max:
+        raise RepairRequestError(f"too many {label} names: expected at most {count_max}, got {len(names)}")
+    for name in names:
+        if not 0 < len(name) <= NAME_LENGTH_MAX or not name.isprintable():
+            raise RepairRequestError(f"invalid {label} name: expected 1 to {NAME_LENGTH_MAX} printable characters")
+    return tuple(dict.fromkeys(names))
+
+
+def encode_report(message: MessageT, report: object) -> MessageT:
+    """Copy the fields of ``report`` into ``message`` by name, skipping None values, and return ``message``."""
+    return fill_message(message, report, _ENUM_NUMBERS)
+
+
+async def build_repair_overview(
+    service: RepairService, scheduler: RepairScheduler
+) -> dict[str, list[dict[str, object]]]:
+    """Return JSON-compatible data about the local ranges and repairs for the status page.
+
+    The result lists the running repairs, or the most recent one if none is running. Fetching the histories of the other
+    replicas takes up to two seconds. All times are in seconds since the epoch.
+    """
+    ranges: list[dict[str, object]] = []
+    waits_for = {(entry.keyspace, entry.token_range): entry.waits_for for entry in scheduler.status().ranges}
+    for keyspace in service.keyspaces:
+        ranges += [
+            {
+                "keyspace": keyspace,
+                "first": f"{entry.token_range.first:016x}",
+                "repaired_at": entry.repaired_at,
+                "differences": entry.differences_last,
+                "due_at": entry.due_at,
+                "stalled": entry.stalled,
+                "waits_for": waits_for.get((keyspace, entry.token_range), ()),
+            }
+            for entry in scheduler.annotate(await service.summarize(keyspace, ask_peers=True))
+        ]
+    repairs = await service.active_repairs() or await service.history(1)
+    return {"ranges": ranges, "repairs": [_describe_repair(repair) for repair in repairs]}
+
+
+def _describe_repair(repair: RepairInfo) -> dict[str, object]:
+    statistics = repair.statistics
+    return {
+        "keyspace": repair.keyspace,
+        "state": repair.state.value,
+        "ended": repair.ended_at is not None,
+        "progress": repair.progress,
+        "rows_moved": statistics.rows_moved,
+        "find_bytes": statistics.find_bytes,
+        "move_bytes": statistics.move_bytes,
+    }

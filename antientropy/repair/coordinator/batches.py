@@ -1,0 +1,232 @@
+"""Starts and finishes a repair for all of its ranges at once, with one request per peer for each.
+
+Equal ranges need nothing else, so a repair of equal replicas takes two round trips however many ranges it has. The
+requests implement steps 1, 5 and 6 of :mod:`antientropy.core.tombstones`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from statistics import median_low
+from typing import Final
+
+import numpy as np
+
+from antientropy.core import tombstones
+from antientropy.core.hashing import HASH_VERSION
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import PeerError, PeerMessageError
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.coordinator.streaming import run_concurrently
+from antientropy.repair.membership import SelectedRange
+from antientropy.repair.participant.sessions import new_session_id
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.client import PeerClient
+from antientropy.v1 import repair_pb2 as pb
+
+_RING_CHANGE_ADVICE: Final = "the ring has changed; run the repair again when the ring is stable"
+_OBJECTIONS: Final = {
+    pb.ValidateResponse.OUTCOME_NOT_HELD: f"does not hold these tokens: {_RING_CHANGE_ADVICE}",
+    pb.ValidateResponse.OUTCOME_DISPUTED: f"sees different replicas for these tokens: {_RING_CHANGE_ADVICE}",
+}
+
+
+@dataclass(slots=True, eq=False)
+class ValidatedRange:
+    """What the replicas of one range have reported about it."""
+
+    selection: SelectedRange
+    includes_all_replicas: bool
+    """True if every replica was asked to join the repair, so that the range can be confirmed if none of them fails."""
+    repaired_versions: list[int] = field(default_factory=list)
+    """The lowest repaired watermark in the range of this node, and of each peer that participates."""
+    purge_watermarks: tombstones.Versions = field(default_factory=tombstones.zero_versions)
+    """The highest purge watermarks of all replicas, with 0 outside the range. Shape (256,)."""
+    is_equal: bool = True
+    peers: list[str] = field(default_factory=list)
+    """The peers that participate."""
+    unrepaired_peers: set[str] = field(default_factory=set)
+    """The participating peers that have never been repaired in some part of the range."""
+    objections: dict[str, str] = field(default_factory=dict)
+    """The reason of each peer that does not participate in this range."""
+
+    @property
+    def purge_version(self) -> int:
+        """The repaired watermark that every replica has recorded."""
+        return min(self.repaired_versions)
+
+    @property
+    def majority_version(self) -> int:
+        """The repaired watermark that a majority of the replicas has recorded."""
+        return median_low(self.repaired_versions)
+
+
+class BatchClient:
+    """Sends the Validate and Confirm requests of one repair.
+
+    Args:
+        context: The parameters and dependencies of the repair.
+        progress: The progress of the repair, which counts the traffic.
+        as_of: The version up to which confirmed ranges count as repaired, or 0 if versions are not timestamps.
+    """
+
+    def __init__(self, context: RepairContext, progress: RepairProgress, as_of: int) -> None:
+        self._context = context
+        self._progress = progress
+        self._as_of = as_of
+        self._repair = new_session_id(context.clock(), context.random)
+
+    async def validate(self, excluded_peers: Collection[str]) -> tuple[list[ValidatedRange], dict[str, str]]:
+        """Raise the write fences and compare the roots of all ranges with all peers except ``excluded_peers``.
+
+        Returns:
+            The result for each range, and the failure reason of each peer that did not reply.
+
+        Raises:
+            StoreError: The local store failed.
+        """
+        context = self._context
+        results = [
+            ValidatedRange(selection, self._includes_all_replicas(selection, excluded_peers))
+            for selection in context.ranges
+        ]
+        ranges = [selection.token_range for selection in context.ranges]
+        joined_ranges = [result.selection.token_range for result in results if result.includes_all_replicas]
+        watermarks = await context.run_in_thread(context.watermarks.join, self._repair, joined_ranges, self._as_of)
+        purge_watermarks = codec.NO_PURGE_WATERMARKS if context.options.force else watermarks.purge_watermarks
+        epoch, roots = await context.run_in_thread(context.replica.roots, ranges, purge_watermarks)
+        entries: dict[ValidatedRange, pb.ValidateRequest.Range] = {}
+        for result, token_range, root in zip(results, ranges, roots, strict=True):
+            buckets = tombstones.overlapping_buckets(token_range)
+            result.repaired_versions.append(int(watermarks.repaired[buckets].min()))
+            result.purge_watermarks = np.where(buckets, purge_watermarks, np.uint64(0))
+            result.is_equal = not context.leases.is_leased(context.keyspace, token_range)
+            entries[result] = _encode_entry(result, root)
+        failures: dict[str, str] = {}
+
+        async def validate_with(client: PeerClient) -> None:
+            shared = [result for result in results if client.endpoint in result.selection.peers]
+            request = pb.ValidateRequest(
+                keyspace=context.keyspace,
+                coordinator=context.local_endpoint,
+                hash_scheme=codec.encode_hash_scheme(HASH_VERSION, epoch),
+                ranges=[entries[result] for result in shared],
+                forced=context.options.force,
+            )
+            if self._as_of and any(result.includes_all_replicas for result in shared):
+                request.repair, request.repaired_version = self._repair, codec.encode_version(self._as_of)
+            try:
+                _record_response(client.endpoint, shared, await client.validate(request), watermarks.repaired)
+            except PeerError as error:
+                failures[client.endpoint] = error.detail
+            except PeerMessageError as error:
+                failures[client.endpoint] = f"violated the protocol: {error}"
+
+        clients = self._connect(context.participants - {context.local_endpoint, *excluded_peers})
+        await run_concurrently(map(validate_with, clients))
+        self._count_round_trips(clients)
+        return results, failures
+
+    def _includes_all_replicas(self, selection: SelectedRange, excluded_peers: Collection[str]) -> bool:
+        return tombstones.counts_as_repaired(
+            selection.replicas,
+            {self._context.local_endpoint, *selection.peers}.difference(excluded_peers),
+            restricted=self._context.options.is_restricted or not selection.is_complete,
+        )
+
+    async def confirm(self, results: Sequence[ValidatedRange]) -> None:
+        """Record on all replicas that the ascending ranges in ``results`` are repaired, and permit purging.
+
+        A peer that misses the confirmation is still in sync. Its tombstones are only kept for one more repair.
+
+        Raises:
+            StoreError: The local store failed.
+        """
+        context = self._context
+        if not (self._as_of and results):
+            return
+        confirmations = [
+            tombstones.Confirmation(result.selection.token_range, result.purge_version, result.purge_watermarks)
+            for result in results
+        ]
+        local_ranges = [local_range.token_range for local_range in context.membership.ranges(context.keyspace)]
+        await context.run_in_thread(context.watermarks.confirm, self._repair, confirmations, local_ranges)
+
+        async def confirm_with(client: PeerClient) -> None:
+            request = pb.ConfirmRequest(keyspace=context.keyspace, repair=self._repair)
+            for result in results:
+                if client.endpoint in result.peers:
+                    token_range = result.selection.token_range
+                    entry = request.ranges.add(
+                        purge_version=codec.encode_version(result.purge_version),
+                        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, token_range),
+                    )
+                    codec.write_range(entry, token_range)
+            try:
+                await client.confirm(request)
+            except PeerError as error:
+                self._progress.report(f"{error}; it is in sync, but tombstones are kept for one more repair")
+
+        clients = self._connect({endpoint for result in results for endpoint in result.peers})
+        await run_concurrently(map(confirm_with, clients))
+        self._count_round_trips(clients)
+
+    def _connect(self, endpoints: Collection[str]) -> list[PeerClient]:
+        return [
+            self._context.create_client(endpoint, TokenRange.full(), self._repair, self._progress)
+            for endpoint in sorted(endpoints)
+        ]
+
+    def _count_round_trips(self, clients: Sequence[PeerClient]) -> None:
+        round_trips = max((client.request_count for client in clients), default=0)
+        self._progress.add_session_totals(pairs_compared=0, pairs_equal=0, round_trips=round_trips)
+
+
+def _encode_entry(result: ValidatedRange, root: Root) -> pb.ValidateRequest.Range:
+    selection = result.selection
+    entry = pb.ValidateRequest.Range(
+        root_digest=root.digest if root.count else b"",
+        row_count=root.count,
+        purge_watermarks=codec.encode_purge_watermarks(result.purge_watermarks, selection.token_range),
+        replicas_hash=codec.hash_replicas(selection.replicas) if result.includes_all_replicas else 0,
+    )
+    codec.write_range(entry, selection.token_range)
+    return entry
+
+
+def _record_response(
+    endpoint: str, results: Sequence[ValidatedRange], response: pb.ValidateResponse, repaired: tombstones.Versions
+) -> None:
+    """Validate the response of one peer in full, and merge it into ``results``.
+
+    Raises:
+        PeerMessageError: The response is malformed.
+    """
+    if len(response.ranges) != len(results):
+        raise PeerMessageError(f"expected a result for each of {len(results)} ranges, got {len(response.ranges)}")
+    if any(entry.outcome not in pb.ValidateResponse.Outcome.values() for entry in response.ranges):
+        raise PeerMessageError("the outcome of a range is unknown")
+    replies = [
+        (
+            entry.outcome,
+            codec.decode_version(entry.repaired_version),
+            codec.decode_purge_watermarks(entry.purge_watermarks, result.selection.token_range),
+        )
+        for result, entry in zip(results, response.ranges, strict=True)
+    ]
+    for result, (outcome, repaired_version, purge_watermarks) in zip(results, replies, strict=True):
+        if outcome in _OBJECTIONS:
+            result.objections[endpoint] = _OBJECTIONS[outcome]
+            continue
+        result.peers.append(endpoint)
+        result.repaired_versions.append(repaired_version)
+        if not repaired_version:
+            result.unrepaired_peers.add(endpoint)
+        # A purge that this node has not been repaired for means that one side is stale or faulty. A session decides.
+        if outcome == pb.ValidateResponse.OUTCOME_EQUAL and bool((purge_watermarks <= repaired).all()):
+            result.purge_watermarks = tombstones.merge_versions(result.purge_watermarks, purge_watermarks)
+        else:
+            result.is_equal = False

@@ -1,0 +1,88 @@
+"""The parameters and dependencies that all sessions of one repair share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from random import Random
+from typing import TypeVar, TypeVarTuple
+
+from antientropy.config import RepairConfig
+from antientropy.core.tokens import TokenRange
+from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.membership import Membership, SelectedRange
+from antientropy.repair.models import RepairOptions
+from antientropy.repair.participant.handlers import PeerService
+from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
+from antientropy.repair.rpc.transport import PeerTransport
+from antientropy.replica.indexed import Replica
+from antientropy.replica.watermarks import WatermarkStore
+
+Arguments = TypeVarTuple("Arguments")
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class RepairContext:
+    """The immutable parameters and dependencies of one repair. Its mutable state is in ``RepairProgress``."""
+
+    repair_id: str
+    keyspace: str
+    options: RepairOptions
+    ranges: Sequence[SelectedRange]
+    config: RepairConfig
+    replica: Replica
+    watermarks: WatermarkStore
+    """The write fence, repaired watermarks and purge watermarks of the local store."""
+    membership: Membership
+    transport: PeerTransport
+    leases: PeerService
+    """The local peer service, which holds the leases of both this coordinator and remote coordinators."""
+    executor: Executor
+    throttle: ThrottleFunction
+    random: Random
+    clock: Callable[[], float] = time.time
+    """A function that returns the current time in seconds since the epoch."""
+
+    @property
+    def local_endpoint(self) -> str:
+        """The endpoint of this node."""
+        return self.membership.local_endpoint
+
+    @property
+    def participants(self) -> set[str]:
+        """The endpoints of this node and of all peers that were selected for any range."""
+        return {self.local_endpoint}.union(*(selection.peers for selection in self.ranges))
+
+    @property
+    def average_row_bytes(self) -> int:
+        """The average size in bytes of a row in the local store, or 1 if the store is empty."""
+        store = self.replica.store
+        return max(1, store.stored_bytes // max(1, store.row_count))
+
+    def create_client(
+        self, endpoint: str, token_range: TokenRange, session_id: int, progress: RepairProgress
+    ) -> PeerClient:
+        """Return a client for one peer whose traffic is counted in ``progress``."""
+        return PeerClient(
+            endpoint,
+            self.transport.connect(endpoint),
+            keyspace=self.keyspace,
+            token_range=token_range,
+            session=session_id,
+            owner=self.local_endpoint,
+            config=self.config,
+            statistics=progress.traffic,
+            random=self.random,
+            is_alive=lambda: self.membership.is_alive(endpoint),
+            throttle=self.throttle,
+            trace=progress.report_call,
+            executor=self.executor,
+        )
+
+    async def run_in_thread(self, function: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+        """Run a blocking or CPU-bound function in the executor and return its result."""
+        return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)

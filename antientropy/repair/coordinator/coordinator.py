@@ -1,0 +1,398 @@
+"""Coordinates one repair: validates all of its ranges at once, and runs a session for each range that differs.
+
+A replica that does not respond is skipped in all later ranges, so a dead node causes timeouts only once. Any other
+fault concerns only its range. The repair counts as completed only if every range was synchronized on every selected
+replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from antientropy.core.hashing import next_epoch
+from antientropy.core.modes import RepairMode
+from antientropy.core.tokens import TokenRange, subtract
+from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
+from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.index_build import rebuild_index, wait_for_index
+from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.coordinator.session import RepairSession, SessionResult
+from antientropy.repair.history import RepairedRange, RepairHistory
+from antientropy.repair.membership import SelectedRange, describe_ring_change
+from antientropy.repair.models import RepairFault, RepairInfo, RepairState, RepairUpdate
+from antientropy.replica.watermarks import compute_repair_version
+
+RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
+"""A coroutine function that receives ranges that are in sync on all of their replicas."""
+
+#: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
+_CONFIRM_INTERVAL_SECONDS: Final = 2.0
+#: The number of ranges per fault, and of faults, that messages name. The last update lists all of them.
+_NAMED_MAX: Final = 5
+#: The base of the exponential, randomized backoff while another repair holds a range.
+_BACKOFF_BASE_SECONDS: Final = 0.5
+#: The maximum backoff while another repair holds a range.
+_BACKOFF_SECONDS_MAX: Final = 8.0
+_PEER_DOWN_REASON: Final = "is down and was not repaired; start it and run the repair again"
+_UNKNOWN_REPLICAS_NOTE: Final = (
+    "any replicas that have been down since this node started are unknown to it and were not repaired"
+)
+
+
+class RepairCoordinator:
+    """Runs one repair. Call :meth:`run` once. The last update from ``progress`` reports the outcome."""
+
+    def __init__(self, context: RepairContext, history: RepairHistory) -> None:
+        self._history = history
+        all_peers = {endpoint for selection in context.ranges for endpoint in selection.peers}
+        self._down_peers = sorted(endpoint for endpoint in all_peers if not context.membership.is_alive(endpoint))
+        if context.options.force:
+            live_ranges = [
+                replace(selection, peers=tuple(peer for peer in selection.peers if peer not in self._down_peers))
+                for selection in context.ranges
+            ]
+            context = replace(context, ranges=live_ranges)
+        self.context: Final = context
+        self.progress: Final = RepairProgress(context.repair_id, context.clock, trace=context.options.trace)
+        self._failed_peers = {} if context.options.force else dict.fromkeys(self._down_peers, _PEER_DOWN_REASON)
+        """The replicas that are excluded from the remaining ranges, with the reason for each."""
+        self._faults: dict[str, list[TokenRange]] = {}
+        """The ranges that may still be out of sync, by reason."""
+        self._skipped_replicas: dict[str, str] = {}
+        """The replicas that one of the faults has affected, with the first reason for each."""
+        self._notes: list[str] = []
+        """The limitations of a completed repair."""
+        self._finished_count = 0
+        self._unconfirmed: dict[ValidatedRange, int] = {}
+        """The repaired ranges that have yet to be confirmed, with the number of rows that differed in each."""
+        self._participating_peers: set[str] = set()
+        self._repaired_version = compute_repair_version(context.config, self.progress.started_at)
+        """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
+        self._batch_client = BatchClient(context, self.progress, self._repaired_version)
+        self.on_repaired: RepairedCallback | None = None
+        """The callback for repaired ranges. Set it before the repair runs."""
+        self.cancel_reason = ""
+        """The reason for a cancellation. Set it before cancelling the task that runs the repair."""
+
+    @property
+    def info(self) -> RepairInfo:
+        """A snapshot of the repair's current state."""
+        context, progress = self.context, self.progress
+        return RepairInfo(
+            repair_id=context.repair_id,
+            keyspace=context.keyspace,
+            state=progress.state,
+            coordinator=context.local_endpoint,
+            replicas=tuple(sorted(context.participants)),
+            token_ranges=tuple(selection.token_range for selection in context.ranges),
+            started_at=progress.started_at,
+            updated_at=context.clock(),
+            ended_at=progress.ended_at,
+            progress=progress.fraction_done,
+            statistics=progress.statistics,
+            detail=progress.detail,
+            mode=context.options.mode,
+            restricted=context.options.is_restricted
+            or any(
+                not set(selection.replicas) <= {context.local_endpoint, *selection.peers}
+                for selection in context.ranges
+            ),
+        )
+
+    async def run(self) -> None:
+        """Run the repair. Its outcome is always reported and recorded in the history, even after an error.
+
+        Raises:
+            asyncio.CancelledError: The repair was cancelled.
+            StoreError: The local store failed. Rows that were already applied are kept.
+        """
+        context = self.context
+        try:
+            async with asyncio.timeout(context.config.repair_seconds_max):
+                await self._prepare()
+                await self._repair_unequal_ranges(await self._validate())
+            self.progress.finish(*self._summarize_outcome())
+        except asyncio.CancelledError:
+            self.progress.finish(
+                RepairState.CANCELLED, f"Repair cancelled{self.cancel_reason and f': {self.cancel_reason}'}"
+            )
+            raise
+        except TimeoutError:
+            limit_seconds = context.config.repair_seconds_max
+            self.progress.finish(
+                RepairState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; run it again"
+            )
+        except Exception as error:
+            self.progress.finish(RepairState.FAILED, f"Repair failed: {error}")
+            raise
+        finally:
+            self._history.add_repair(self.info)
+
+    async def _prepare(self) -> None:
+        context = self.context
+        replicas = context.participants
+        scope = f", {len(context.ranges)} token ranges"
+        if len(context.ranges) == 1:
+            token_range = context.ranges[0].token_range
+            scope = "" if token_range.is_full else f", tokens {token_range}"
+        self.progress.report(
+            f"Starting repair of keyspace {context.keyspace} "
+            f"with {len(replicas)} replica{'s' * (len(replicas) != 1)}{scope}"
+        )
+        for endpoint in self._down_peers:
+            self.progress.report(f"{endpoint} is down and will be skipped in this repair")
+        await wait_for_index(context.replica, self.progress)
+        if context.options.full:
+            self.progress.report("Rebuilding the index on every replica with a new hash seed")
+            epoch = await context.run_in_thread(lambda: context.replica.epoch)
+            await rebuild_index(context.replica, next_epoch(epoch), self.progress)
+
+    async def _validate(self) -> list[ValidatedRange]:
+        """Compare the roots of all ranges, confirm those that are equal, and return the others."""
+        context = self.context
+        self.progress.set_state(RepairState.COMPARING)
+        results, failures = await self._batch_client.validate(self._failed_peers)
+        for endpoint, reason in failures.items():
+            self._exclude_peer(endpoint, reason)
+        unequal_ranges = []
+        for result in results:
+            selection = result.selection
+            for endpoint, reason in result.objections.items():
+                self._record_peer_fault(selection, endpoint, reason)
+            if result.peers and not result.is_equal:
+                unequal_ranges.append(result)
+                continue
+            self._finished_count += 1
+            self._participating_peers.update(result.peers)
+            count = len(result.peers)
+            self.progress.add_session_totals(pairs_compared=count, pairs_equal=count, round_trips=0)
+            if result.is_equal:
+                self._mark_repaired(result, differences=0)
+        for endpoint in sorted(self._participating_peers.difference(*(result.peers for result in unequal_ranges))):
+            self.progress.report_detail(
+                f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
+            )
+        self.progress.set_fraction_done(self._finished_count / max(1, len(context.ranges)))
+        await self._confirm()
+        return unequal_ranges
+
+    async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
+        """Run a session for each range. A range that another repair holds is tried again after the others.
+
+        A peer that still reports a conflicting lease after ``lease_wait_seconds`` without any progress is skipped, so
+        that a faulty peer cannot block the repair of the other replicas.
+        """
+        context, clock = self.context, asyncio.get_running_loop().time
+        queue, conflict_count, backoff_seconds = deque(results), 0, _BACKOFF_BASE_SECONDS
+        confirmed_at = progressed_at = clock()
+        while queue:
+            result = queue.popleft()
+            try:
+                await self._repair_range(result)
+            except RangeLeasedError as error:
+                reason = f"{error}; wait for that repair to finish, or cancel it"
+                if clock() - progressed_at < context.config.lease_wait_seconds:
+                    if not conflict_count:
+                        # Two repairs that took their ranges in the same order would conflict in every one of them.
+                        context.random.shuffle(queue)
+                    queue.append(result)
+                    conflict_count += 1
+                elif error.endpoint:
+                    self._record_peer_fault(result.selection, error.endpoint, f"was skipped: {reason}")
+                    result.peers.remove(error.endpoint)
+                    queue.appendleft(result)
+                else:
+                    self._record_fault(result.selection, reason)
+                if queue and conflict_count >= len(queue):
+                    if backoff_seconds == _BACKOFF_BASE_SECONDS:
+                        self.progress.report(f"Waiting: {error}")
+                    await self._confirm()
+                    # Randomize the delay so that two conflicting repairs do not keep blocking each other.
+                    conflict_count, backoff_seconds = 0, min(2 * backoff_seconds, _BACKOFF_SECONDS_MAX)
+                    await asyncio.sleep(backoff_seconds * (0.1 + 0.9 * context.random.random()))
+                continue
+            self._finished_count += 1
+            self.progress.set_fraction_done(self._finished_count / len(context.ranges))
+            conflict_count, backoff_seconds, progressed_at = 0, _BACKOFF_BASE_SECONDS, clock()
+            if progressed_at - confirmed_at >= _CONFIRM_INTERVAL_SECONDS:
+                await self._confirm()
+                confirmed_at = clock()
+        await self._confirm()
+
+    async def _repair_range(self, result: ValidatedRange) -> None:
+        """Run one session and record its outcome.
+
+        Raises:
+            RangeLeasedError: Another repair holds the range.
+        """
+        context, selection = self.context, result.selection
+        # The session takes its lease before it first waits, so the range cannot be dropped after this check.
+        if reason := describe_ring_change(selection, context.keyspace, context.membership):
+            self._record_fault(selection, reason)
+            return
+        peers = sorted(endpoint for endpoint in result.peers if endpoint not in self._failed_peers)
+        if not peers:
+            return
+        fraction_span = self._finished_count / len(context.ranges), (self._finished_count + 1) / len(context.ranges)
+        session = RepairSession(
+            context,
+            self.progress,
+            selection.token_range,
+            peers,
+            fraction_span=fraction_span,
+            majority_version=result.majority_version,
+            unrepaired_peers=frozenset(result.unrepaired_peers) if result.includes_all_replicas else None,
+        )
+        try:
+            outcome = await session.run()
+        except (StaleReplicaError, StoreCorruptError) as error:
+            self._record_fault(selection, str(error))
+        else:
+            self._record_outcome(result, outcome)
+
+    def _record_outcome(self, result: ValidatedRange, outcome: SessionResult) -> None:
+        selection, final_step = result.selection, outcome.final_step
+        for endpoint, reason in outcome.failures.items():
+            if endpoint in outcome.unresponsive_peers:
+                self._exclude_peer(endpoint, reason)
+            else:
+                self._record_peer_fault(selection, endpoint, reason)
+        self._participating_peers.update(outcome.peers)
+        for reason in outcome.skipped_rows:
+            self._record_fault(selection, reason)
+        if not final_step.complete and not outcome.skipped_rows:
+            self._record_fault(selection, "too many rows differ to fix in one repair; run the repair again")
+        elif (
+            final_step.complete and final_step.remaining is not None and self.context.options.mode is RepairMode.REPAIR
+        ):
+            self.progress.report_detail(
+                f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
+            )
+        result.peers = list(outcome.peers)
+        if outcome.purge_watermarks is not None:
+            result.purge_watermarks = outcome.purge_watermarks
+        if final_step.complete and (not self._repaired_version or final_step.is_settled(self._repaired_version)):
+            self._mark_repaired(result, outcome.differences)
+
+    # --- confirmation ---
+
+    def _mark_repaired(self, result: ValidatedRange, differences: int) -> None:
+        """Queue a synchronized range for confirmation, provided that all of its replicas participated."""
+        if result.includes_all_replicas and set(result.peers) == set(result.selection.peers):
+            self._unconfirmed[result] = differences
+
+    async def _confirm(self) -> None:
+        context = self.context
+        differences, self._unconfirmed = self._unconfirmed, {}
+        results = []
+        for result in sorted(differences, key=lambda result: result.selection.token_range):
+            if reason := describe_ring_change(result.selection, context.keyspace, context.membership):
+                self._record_fault(result.selection, reason)
+            else:
+                results.append(result)
+        await self._batch_client.confirm(results)
+        for result in results:
+            entry = RepairedRange(
+                token_range=result.selection.token_range,
+                replicas=tuple(sorted(result.selection.replicas)),
+                repaired_at=self.progress.started_at,
+                differences=differences[result],
+            )
+            self._history.add_range(context.keyspace, entry)
+        if results and self.on_repaired is not None:
+            await self.on_repaired([result.selection for result in results])
+
+    # --- faults ---
+
+    def _exclude_peer(self, endpoint: str, reason: str) -> None:
+        self._failed_peers[endpoint] = reason
+        self.progress.report(f"Repair with {endpoint} failed: {reason}")
+
+    def _record_peer_fault(self, selection: SelectedRange, endpoint: str, reason: str) -> None:
+        self._skipped_replicas.setdefault(endpoint, reason)
+        self._record_fault(replace(selection, peers=()), f"{endpoint} {reason}")
+
+    def _record_fault(self, selection: SelectedRange, reason: str) -> None:
+        self._faults.setdefault(reason, []).append(selection.token_range)
+        for endpoint in selection.peers:
+            self._skipped_replicas.setdefault(endpoint, reason)
+        if len(self._faults[reason]) <= _NAMED_MAX:
+            self.progress.report(f"Tokens {selection.token_range}: {reason}")
+
+    # --- outcome ---
+
+    def add_findings(self, update: RepairUpdate) -> RepairUpdate:
+        """Return the last update with all faults and omissions, which its message only abbreviates."""
+        options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
+        faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
+        faults += [RepairFault(reason, tuple(sorted(ranges))) for reason, ranges in self._faults.items()]
+        # With primary_only, the caller has asked for this node's part of the ranges only.
+        requested_ranges = () if options.primary_only else options.token_ranges
+        unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))
+        return replace(update, faults=tuple(faults), unheld_ranges=unheld_ranges, notes=tuple(self._notes))
+
+    def _summarize_outcome(self) -> tuple[RepairState, str]:
+        """Record the skipped replicas, and return the final state of the repair and a summary message."""
+        context = self.context
+        self.progress.set_skipped_replicas(self._skipped_replicas | self._failed_peers)
+        operation = {RepairMode.PREVIEW: "Preview", RepairMode.PULL: "Repair (pull)"}.get(
+            context.options.mode, "Repair"
+        )
+        reasons = [f"{endpoint} {reason}" for endpoint, reason in self._failed_peers.items()]
+        faults = [
+            f"tokens {', '.join(_abbreviate([str(token_range) for token_range in sorted(ranges)]))}: {reason}"
+            for reason, ranges in self._faults.items()
+        ]
+        reasons += _abbreviate(faults)
+        if not self._participating_peers and (reasons or self._down_peers):
+            reasons = reasons or [f"{endpoint} {_PEER_DOWN_REASON}" for endpoint in self._down_peers]
+            return RepairState.FAILED, f"{operation} failed: no replica participated: {'; '.join(reasons)}"
+        if not self._participating_peers:
+            if not context.ranges:
+                reason = "this node is not the primary replica of any requested token"
+            elif all(set(selection.replicas) <= {context.local_endpoint} for selection in context.ranges):
+                reason = "this node is the only replica"
+            else:
+                reason = "no other replica was selected"
+            self._notes = [f"{reason}, so there was nothing to compare"]
+            return RepairState.COMPLETED, f"{operation} completed successfully: {reason}"
+        if reasons:
+            return (
+                RepairState.PARTIAL,
+                f"{operation} partially completed: {'; '.join(reasons)} ({self._format_totals()})",
+            )
+        notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
+        notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
+        if count := sum(len(selection.replicas) > 1 and not selection.peers for selection in context.ranges):
+            notes.append(f"{count} of {len(context.ranges)} ranges were not compared, as no other replica was selected")
+        self._notes = list(notes)
+        if _count_tokens(context.options.token_ranges) > _count_tokens([part.token_range for part in context.ranges]):
+            kind = "primary replica" if context.options.primary_only else "replica"
+            notes.append(
+                f"only the requested tokens of which this node is a {kind}; repair the others on their replicas"
+            )
+        summary = f"{operation} completed successfully: {self._format_totals()}"
+        return RepairState.COMPLETED, f"{summary} ({'; '.join(notes)})" if notes else summary
+
+    def _format_totals(self) -> str:
+        statistics = self.progress.statistics
+        differences_text = f"{statistics.rows_differing:,} row{'s' * (statistics.rows_differing != 1)} differed"
+        if self.context.options.mode is RepairMode.PREVIEW:
+            return f"{differences_text}, nothing was moved"
+        unit = "row copy" if statistics.rows_moved == 1 else "row copies"
+        # A replica that failed may have applied rows without acknowledging them.
+        qualifier = "at least " if self._failed_peers or self._faults else ""
+        return f"{differences_text}, {qualifier}{statistics.rows_moved:,} {unit} moved"
+
+
+def _abbreviate(names: list[str]) -> list[str]:
+    return names if len(names) <= _NAMED_MAX else [*names[:_NAMED_MAX], f"and {len(names) - _NAMED_MAX} more"]
+
+
+def _count_tokens(ranges: Sequence[TokenRange]) -> int:
+    return sum(token_range.last - token_range.first + 1 for token_range in ranges)

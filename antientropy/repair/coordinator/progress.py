@@ -1,0 +1,242 @@
+"""Tracks the state and statistics of a running repair, and queues progress updates for its caller."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import replace
+from typing import Final
+
+from antientropy.core.modes import Strategy
+from antientropy.core.rows import RowSums
+from antientropy.limits import DETAIL_LINES_MAX, UPDATES_QUEUED_MAX
+from antientropy.repair.models import FlowPreview, RepairState, RepairStatistics, RepairUpdate
+from antientropy.repair.rpc.codec import CallTrace
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: The interval between progress messages while a repair waits for an index build or for a busy peer.
+REPORT_INTERVAL_SECONDS: Final = 5.0
+
+
+class RepairProgress:
+    """The mutable state of one repair, shared by all of its sessions. Use it from the event loop only.
+
+    Args:
+        repair_id: The ID of the repair.
+        clock: A function that returns the current time in seconds since the epoch.
+        trace: Whether to report every step and every request.
+    """
+
+    def __init__(self, repair_id: str, clock: Callable[[], float], *, trace: bool) -> None:
+        self.started_at: Final = clock()
+        """The start time, in seconds since the epoch."""
+        self.traffic: Final = RepairStatistics()
+        """The request and byte counters that the RPC clients update. They are included in :attr:`statistics`."""
+        self._repair_id = repair_id
+        self._clock = clock
+        self._is_tracing = trace
+        self._monotonic_start = time.monotonic()
+        self._ended_at: float | None = None
+        self._state = RepairState.PREPARING
+        self._detail = ""
+        self._statistics = RepairStatistics()
+        self._previews: dict[tuple[str, str], RowSums] = {}
+        """The rows that would be streamed, by source and target."""
+        self._skipped_replicas: dict[str, str] = {}
+        self._broken_links: set[tuple[str, str]] = set()
+        self._fraction_span = (0.0, 0.0)
+        """The overall progress at the start and at the end of the current streaming pass."""
+        self._rows_streamed_before_pass = 0
+        self._rows_streamed_peak = 0
+        """The highest row count of the current pass. The count itself drops when a stream is interrupted."""
+        self._rows_to_stream = 0
+        """The number of rows that will have been streamed when the current pass finishes."""
+        self._detail_line_count = 0
+        self._updates: deque[RepairUpdate] = deque(maxlen=UPDATES_QUEUED_MAX)
+        self._update_event = asyncio.Event()
+        self._is_closed = False
+
+    # --- current state ---
+
+    @property
+    def state(self) -> RepairState:
+        """The current state of the repair."""
+        return self._state
+
+    @property
+    def ended_at(self) -> float | None:
+        """The end time in seconds since the epoch, or None while the repair is running."""
+        return self._ended_at
+
+    @property
+    def detail(self) -> str:
+        """The reason why the repair did not complete, or an empty string if it completed or is still running."""
+        return self._detail
+
+    @property
+    def fraction_done(self) -> float:
+        """The fraction of the work that is done, from 0 to 1."""
+        start, end = self._fraction_span
+        pass_rows = self._rows_to_stream - self._rows_streamed_before_pass
+        pass_fraction = (self._rows_streamed_peak - self._rows_streamed_before_pass) / pass_rows if pass_rows else 0.0
+        return start + (end - start) * min(max(pass_fraction, 0.0), 1.0)
+
+    @property
+    def statistics(self) -> RepairStatistics:
+        """A copy of the current counters."""
+        return replace(
+            self._statistics,
+            find_bytes=self.traffic.find_bytes,
+            move_bytes=self.traffic.move_bytes,
+            requests=self.traffic.requests,
+            strategies=dict(self._statistics.strategies),
+            elapsed_seconds=time.monotonic() - self._monotonic_start,
+        )
+
+    @property
+    def broken_links(self) -> Set[tuple[str, str]]:
+        """A live view of the (source, target) pairs of replicas between which streaming has failed."""
+        return self._broken_links
+
+    # --- state changes ---
+
+    def set_state(self, state: RepairState) -> None:
+        """Set the state of the running repair. Use :meth:`finish` to enter a final state."""
+        self._state = state
+
+    def set_fraction_done(self, fraction: float) -> None:
+        """Set the fraction of the work that is done, from 0 to 1."""
+        self._fraction_span = fraction, fraction
+        self._publish("")
+
+    def start_streaming_pass(self, row_count: int, end_fraction: float) -> None:
+        """Start a streaming pass of ``row_count`` rows, during which the progress advances to ``end_fraction``."""
+        self._fraction_span = self.fraction_done, end_fraction
+        self._rows_streamed_before_pass = self._rows_streamed_peak = self._statistics.rows_moved
+        self._rows_to_stream = self._rows_streamed_before_pass + row_count
+        self._publish("")
+
+    def add_broken_link(self, source: str, target: str) -> None:
+        """Record that ``source`` cannot stream to ``target``, so that later plans route the rows differently."""
+        self._broken_links.add((source, target))
+
+    def set_skipped_replicas(self, reasons: Mapping[str, str]) -> None:
+        """Record the replicas that may still be out of sync, as a mapping from endpoint to reason."""
+        self._skipped_replicas = dict(sorted(reasons.items()))
+
+    def finish(self, state: RepairState, message: str) -> None:
+        """Enter a final state and publish the last update."""
+        self._state, self._ended_at = state, self._clock()
+        # Only a completed repair shows 100%.
+        fraction = 1.0 if state is RepairState.COMPLETED else min(self.fraction_done, 0.99)
+        self._fraction_span = fraction, fraction
+        self._detail = "" if state is RepairState.COMPLETED else message
+        self.report(message)
+        self.close()
+
+    def close(self) -> None:
+        """End the stream of updates. A repair that has no final state yet is reported as cancelled."""
+        if not self._state.is_final:
+            self.finish(RepairState.CANCELLED, "Repair cancelled before it started")
+        self._is_closed = True
+        self._update_event.set()
+
+    # --- statistics ---
+
+    def add_differences(self, *, rows_differing: int, rows_conflicting: int) -> None:
+        """Add to the counts of differing rows and of rows with the same version but different content."""
+        self._statistics.rows_differing += rows_differing
+        self._statistics.rows_conflicting += rows_conflicting
+
+    def add_strategies(self, strategies: Iterable[Strategy]) -> None:
+        """Increment the usage count of each of ``strategies``."""
+        counts = self._statistics.strategies
+        for strategy in strategies:
+            counts[strategy.value] = counts.get(strategy.value, 0) + 1
+
+    def add_rows_streamed(self, row_count: int) -> None:
+        """Add to the count of streamed rows. A negative ``row_count`` subtracts unacknowledged rows."""
+        self._statistics.rows_moved += row_count
+        self._rows_streamed_peak = max(self._rows_streamed_peak, self._statistics.rows_moved)
+        self._publish("")
+
+    def add_rows_applied(self, row_count: int) -> None:
+        """Add to the count of streamed rows that changed the receiving replica."""
+        self._statistics.rows_optimal += row_count
+
+    def add_session_totals(self, *, pairs_compared: int, pairs_equal: int, round_trips: int) -> None:
+        """Add the totals of a finished session to the statistics."""
+        self._statistics.pairs_compared += pairs_compared
+        self._statistics.pairs_equal += pairs_equal
+        self._statistics.round_trips += round_trips
+
+    def add_preview(self, source: str, target: str, sums: RowSums) -> None:
+        """Add the row totals in ``sums`` to the preview of the transfer from ``source`` to ``target``."""
+        self._previews[source, target] = self._previews.get((source, target), RowSums()).plus(sums)
+
+    # --- updates ---
+
+    def report(self, message: str, *, trace: bool = False) -> None:
+        """Log a message and publish it as an update, marked as trace output if ``trace`` is True."""
+        logger.log(logging.DEBUG if trace else logging.INFO, "repair %s: %s", self._repair_id, message)
+        self._publish(message, trace=trace)
+
+    def report_detail(self, message: str) -> None:
+        """Report a single step. Unless tracing is on, only the first ``DETAIL_LINES_MAX`` steps are reported."""
+        self._detail_line_count += 1
+        if self._is_tracing or self._detail_line_count <= DETAIL_LINES_MAX:
+            logger.debug("repair %s: %s", self._repair_id, message)
+            self._publish(message)
+        elif self._detail_line_count == DETAIL_LINES_MAX + 1:
+            self._publish("Too many steps to list, so further steps are omitted; use --trace to see all of them")
+
+    def report_call(self, call: CallTrace) -> None:
+        """Report a completed peer request, if tracing is enabled."""
+        if self._is_tracing:
+            self.report(
+                f"{call.method} to {call.endpoint}: {call.find_bytes} bytes, {call.row_bytes} bytes of rows, "
+                f"{call.seconds * 1000:.1f} ms, {call.attempts} attempt{'s' if call.attempts > 1 else ''}",
+                trace=True,
+            )
+
+    async def next_update(self) -> RepairUpdate | None:
+        """Return the next update, waiting for it if necessary, or None after the last one.
+
+        A slow consumer misses the oldest updates, but never the last one.
+        """
+        while not self._updates:
+            if self._is_closed:
+                return None
+            self._update_event.clear()
+            await self._update_event.wait()
+        return self._updates.popleft()
+
+    def _publish(self, message: str, *, trace: bool = False) -> None:
+        if self._updates and not self._updates[-1].message and not message:
+            # Of consecutive updates without a message, only the most recent one matters.
+            self._updates.pop()
+        self._updates.append(
+            RepairUpdate(
+                repair_id=self._repair_id,
+                message=message,
+                state=self._state,
+                progress=self.fraction_done,
+                statistics=self.statistics,
+                rows_to_move=self._rows_to_stream,
+                previews=self._build_previews() if self._state.is_final else (),
+                skipped=dict(self._skipped_replicas) if self._state.is_final else {},
+                trace=trace,
+            )
+        )
+        self._update_event.set()
+
+    def _build_previews(self) -> tuple[FlowPreview, ...]:
+        return tuple(
+            FlowPreview(source, target, sums.rows, sums.row_bytes, sums.tombstones, sums.first_keys)
+            for (source, target), sums in sorted(self._previews.items(), key=lambda flow: flow[0])
+        )

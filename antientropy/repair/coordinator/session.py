@@ -1,0 +1,592 @@
+"""Repairs one range with all of its peers concurrently, by executing the steps from :mod:`antientropy.core.repair`.
+
+A session has the same ID on every replica. It holds a lease on the range on each replica, plus a snapshot if any rows
+differ. Heartbeats keep the session alive during long steps. All leases and snapshots are released before
+:meth:`RepairSession.run` returns, regardless of the outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core import tombstones
+from antientropy.core.diff.locator import Locator
+from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
+from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.core.modes import RepairMode
+from antientropy.core.repair import (
+    Compare,
+    DiffResult,
+    Finish,
+    Locate,
+    PassLimits,
+    Rebuild,
+    SessionStateMachine,
+    Step,
+    Stream,
+    Wait,
+)
+from antientropy.core.rows import RowSums
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.sync_plan import RepairPlan
+from antientropy.core.tokens import TOKEN_MAX, TokenRange
+from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError
+from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.index_build import rebuild_index
+from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
+from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_concurrently
+from antientropy.repair.models import RepairState
+from antientropy.repair.participant.sessions import new_session_id
+from antientropy.repair.rpc.client import PeerClient
+from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKind
+from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
+from antientropy.replica.row_io import read_rows
+from antientropy.replica.watermarks import check_not_stale, compute_repair_version
+from peerkit.tasks import shield_quietly
+
+#: The timeout for closing a session on a peer. After a timeout, the peer closes the session when its lease expires.
+CLOSE_TIMEOUT_SECONDS: Final = 2.0
+#: The interval between polls of a replica that is not ready, for example because it is building its index.
+_NOT_READY_POLL_SECONDS: Final = 0.2
+#: The share of a range's progress that is assigned to streaming. The rest is assigned to the final comparison.
+_STREAMING_PROGRESS_FRACTION: Final = 0.95
+_SALT_BITS: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class SessionResult:
+    """The outcome of one repair session."""
+
+    final_step: Finish
+    peers: tuple[str, ...]
+    """The peers that participated until the end."""
+    failures: Mapping[str, str]
+    unresponsive_peers: frozenset[str]
+    """The failed peers that could not be reached or stalled. Any other failure may concern only this range."""
+    differences: int
+    """The number of differing rows that were found."""
+    purge_watermarks: NDArray[np.uint64] | None
+    """The highest purge watermarks of all participants, or None for a forced repair, which ignores them."""
+    skipped_rows: tuple[str, ...] = ()
+    """A description of each of the first rows that could not be repaired, and the number of the others."""
+
+
+@dataclass(slots=True)
+class _ReadinessWait:
+    """Tracks why peers are not ready yet, and when those reasons last changed."""
+
+    reported_at: float = 0.0
+    changed_at: float = 0.0
+    reasons: dict[str, str] = field(default_factory=dict)
+
+
+class RepairSession:
+    """The coordinator's side of the repair of one range.
+
+    Args:
+        context: The parameters and dependencies of the repair.
+        progress: The progress of the repair, which this session updates.
+        token_range: The range to repair.
+        peers: The endpoints of the participating peers.
+        fraction_span: The overall progress of the repair at the start and at the end of this session.
+        majority_version: The repaired watermark that a majority of the replicas has reported.
+        unrepaired_peers: The peers that have never been repaired in some part of the range, or None if unknown.
+    """
+
+    def __init__(
+        self,
+        context: RepairContext,
+        progress: RepairProgress,
+        token_range: TokenRange,
+        peers: Iterable[str],
+        *,
+        fraction_span: tuple[float, float],
+        majority_version: int = 0,
+        unrepaired_peers: frozenset[str] | None = None,
+    ) -> None:
+        config = context.config
+        self._context = context
+        self._progress = progress
+        self._range = token_range
+        self._fraction_span = fraction_span
+        self._majority_version = majority_version
+        self._unrepaired_peers = unrepaired_peers
+        self._session_id = new_session_id(context.clock(), context.random)
+        self._clients = {
+            endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
+        }
+        self._state_machine = SessionStateMachine(
+            token_range,
+            tuple(self._clients),
+            context.options.mode,
+            PassLimits(
+                passes_max=config.passes_max,
+                in_flight_seconds=config.in_flight_seconds,
+                version_at=config.version_at,
+            ),
+            progress.broken_links,
+        )
+        self._purge_watermarks: NDArray[np.uint64] | None = None
+        self._stalled_peers: set[str] = set()
+        self._skip_report = SkipReport(context.local_endpoint, self._state_machine)
+        self._root = EMPTY_ROOT
+        self._epoch = 0
+        self._compare_results: dict[str, CompareResult] = {}
+        self._snapshot: ReplicaSnapshot | None = None
+        self._snapshot_lock = asyncio.Lock()
+        """Ensures that only one thread uses the snapshot at a time."""
+        self._readiness_wait = _ReadinessWait()
+
+    async def run(self) -> SessionResult:
+        """Repair the range.
+
+        Returns:
+            The outcome of the session, including the peers that failed.
+
+        Raises:
+            RangeLeasedError: Another repair holds an overlapping range. Rows that were already applied are kept.
+            StaleReplicaError: The local replica is stale and must not participate.
+            StoreError: The local store failed. Rows that were already applied are kept.
+        """
+        conflict = self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
+        if conflict is not None:
+            raise RangeLeasedError(
+                f"an overlapping range on this node is held by a repair that {conflict.owner} coordinates"
+            )
+        heartbeat_task = asyncio.create_task(self._renew_leases(), name="antientropy heartbeats")
+        try:
+            return await self._run_steps()
+        finally:
+            # Cancellation must wait for the cleanup. Otherwise, peers would hold the range until their leases expire.
+            await _run_to_completion(self._clean_up(heartbeat_task))
+
+    async def _clean_up(self, heartbeat_task: asyncio.Task[None]) -> None:
+        """Stop the heartbeats, and release the snapshots and leases on this node and on the peers."""
+        heartbeat_task.cancel()
+        await asyncio.gather(heartbeat_task, return_exceptions=True)
+        try:
+            await self._close_snapshot()
+        finally:
+            self._context.leases.release_lease(self._session_id)
+            await self._close_sessions()
+
+    async def _run_steps(self) -> SessionResult:
+        previous_rows_differing = previous_rows_conflicting = 0
+        while True:
+            step = self._state_machine.next_step(self._context.clock())
+            rows_differing, rows_conflicting = self._state_machine.rows_differing, self._state_machine.rows_conflicting
+            self._progress.add_differences(
+                rows_differing=rows_differing - previous_rows_differing,
+                rows_conflicting=rows_conflicting - previous_rows_conflicting,
+            )
+            previous_rows_differing, previous_rows_conflicting = rows_differing, rows_conflicting
+            if not isinstance(step, Finish):
+                await self._execute_step(step)
+            elif self._context.options.mode is not RepairMode.PREVIEW or await self._measure_transfers(step.remaining):
+                # A preview finds the rows that would be skipped only while it measures them.
+                return self._build_result(replace(step, complete=False) if self._state_machine.rows_skipped else step)
+
+    async def _execute_step(self, step: Step) -> None:
+        if not isinstance(step, Locate):
+            await self._close_snapshot()
+        match step:
+            case Compare(peers):
+                await self._compare(peers)
+            case Locate(peers, with_digests):
+                await self._find_differences(peers, with_digests=with_digests)
+            case Stream(plan, complete_to):
+                await self._stream_rows(plan, complete_to)
+            case Wait(seconds):
+                await asyncio.sleep(seconds)
+            case Rebuild(reason):
+                self._progress.report(f"{reason}: rebuilding the index with a new hash seed")
+                await rebuild_index(self._context.replica, next_epoch(self._context.replica.epoch), self._progress)
+
+    def _build_result(self, final_step: Finish) -> SessionResult:
+        state_machine = self._state_machine
+        self._progress.add_session_totals(
+            pairs_compared=len(state_machine.active_peers),
+            pairs_equal=state_machine.pairs_equal,
+            # Requests to different peers run concurrently, so only the longest chain counts.
+            round_trips=max((client.request_count for client in self._clients.values()), default=0),
+        )
+        return SessionResult(
+            final_step=final_step,
+            peers=tuple(state_machine.active_peers),
+            failures=state_machine.failures,
+            unresponsive_peers=frozenset(
+                endpoint
+                for endpoint in state_machine.failures
+                if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
+            ),
+            differences=state_machine.rows_differing,
+            skipped_rows=self._skip_report.describe(),
+            purge_watermarks=self._purge_watermarks,
+        )
+
+    # --- validation ---
+
+    async def _compare(self, peers: tuple[str, ...]) -> None:
+        context = self._context
+        self._progress.set_state(RepairState.COMPARING)
+        if self._purge_watermarks is None and not context.options.force:
+            stored = (await context.run_in_thread(context.watermarks.read)).purge_watermarks
+            self._purge_watermarks = np.where(tombstones.overlapping_buckets(self._range), stored, np.uint64(0))
+        # A peer whose root is equal is assumed to have the rows of the snapshot, so the root must come from it.
+        open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
+        self._snapshot = await open_in_thread(context.executor, open_snapshot)
+        self._root, self._epoch = self._snapshot.root, self._snapshot.epoch
+        self._compare_results.clear()
+        await self._run_for_each_peer(peers, self._compare_with_peer)
+        newer_epochs = {
+            endpoint: result.epoch
+            for endpoint, result in self._compare_results.items()
+            if is_newer_epoch(result.epoch, self._epoch)
+        }
+        if newer_epochs:
+            for endpoint in newer_epochs:
+                self._state_machine.retry_peer(endpoint, "keeps requesting a newer hash epoch")
+            epoch = max(newer_epochs.values(), key=lambda epoch: (epoch - self._epoch) & EPOCH_MAX)
+            self._progress.report(f"Rebuilding the index for hash epoch {epoch} to match a peer")
+            await self._close_snapshot()
+            await rebuild_index(context.replica, epoch, self._progress)
+        elif not (await self._wait_for_unready_peers() or await self._adopt_peer_watermarks()):
+            for endpoint, result in self._compare_results.items():
+                self._state_machine.record_comparison(endpoint, equal=result.equal)
+                if result.equal:
+                    self._progress.report_detail(
+                        f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
+                    )
+
+    async def _compare_with_peer(self, client: PeerClient) -> None:
+        result = await client.compare(
+            self._root,
+            self._purge_watermarks,
+            epoch=self._epoch,
+            open_session=OpenSession.IF_UNEQUAL,
+            forced=self._context.options.force,
+        )
+        rejection = result.rejection
+        _check_not_leased(client.endpoint, result)
+        if rejection is not None and rejection.kind not in (RejectionKind.BUSY, RejectionKind.NOT_READY):
+            raise PeerError(client.endpoint, f"cannot participate: {rejection.detail}")
+        self._compare_results[client.endpoint] = result
+
+    async def _wait_for_unready_peers(self) -> bool:
+        """Sleep briefly and return True if any peer is not ready. Mark peers as failed if they stall for too long."""
+        reasons = {
+            endpoint: reason
+            for endpoint, result in self._compare_results.items()
+            if (reason := self._get_not_ready_reason(endpoint, result))
+        }
+        if not reasons:
+            self._readiness_wait.reasons = {}
+            return False
+        now = asyncio.get_running_loop().time()
+        readiness_wait = self._readiness_wait
+        if reasons != readiness_wait.reasons:
+            readiness_wait.reasons, readiness_wait.changed_at = reasons, now
+            if now - readiness_wait.reported_at >= REPORT_INTERVAL_SECONDS:
+                readiness_wait.reported_at = now
+                self._progress.report(f"Waiting: {'; '.join(reasons.values())}")
+        if now - readiness_wait.changed_at > self._context.config.not_ready_wait_seconds:
+            self._stalled_peers.update(reasons)
+            for endpoint, reason in reasons.items():
+                self._state_machine.mark_failed(endpoint, f"cannot participate: {reason}")
+        await asyncio.sleep(_NOT_READY_POLL_SECONDS)
+        return True
+
+    def _get_not_ready_reason(self, endpoint: str, result: CompareResult) -> str:
+        if result.rejection is not None:
+            return result.rejection.detail
+        is_epoch_behind = result.epoch != self._epoch
+        return f"{endpoint} has not finished rebuilding its index" if is_epoch_behind else ""
+
+    async def _adopt_peer_watermarks(self) -> bool:
+        """Adopt the highest purge watermarks that the peers reported.
+
+        Tombstones are purged only after all replicas have been repaired. If a minority of peers reports a watermark
+        above the local repaired watermark, those peers are marked as failed. Adopting their watermarks would cause the
+        majority to be rejected as stale. A peer that has never been repaired is no evidence against a purge, so it does
+        not count. Neither does this node, if it has never been repaired and has no rows at stake.
+
+        Returns:
+            True if any watermark rose, in which case the range must be validated again.
+        """
+        local_watermarks, results = self._purge_watermarks, self._compare_results.items()
+        if local_watermarks is None:
+            return False
+        higher_watermarks = {
+            endpoint: result.purge_watermarks
+            for endpoint, result in results
+            if bool((result.purge_watermarks > local_watermarks).any())
+        }
+        if not higher_watermarks:
+            return False
+        # This node may be the one that is behind. Replicas without tombstones record no purge, but did get repaired.
+        local_repaired = (await self._context.run_in_thread(self._context.watermarks.read)).repaired
+        repaired_watermarks = np.maximum(local_repaired, np.uint64(self._majority_version))
+        suspect_peers = [
+            endpoint
+            for endpoint, purge_watermarks in higher_watermarks.items()
+            if bool((purge_watermarks > repaired_watermarks).any())
+        ]
+        other_peers = set(self._state_machine.active_peers).difference(suspect_peers)
+        claimed = tombstones.merge_versions(*(higher_watermarks[endpoint] for endpoint in suspect_peers))
+        # No repair can have permitted a purge in the future, and adopting one would block current writes.
+        is_plausible = int(claimed.max()) <= compute_repair_version(self._context.config, self._progress.started_at)
+        if is_plausible:
+            other_peers -= self._unrepaired_peers or frozenset()
+        is_outvoted = 0 < len(suspect_peers) <= len(other_peers)
+        if (
+            is_outvoted
+            and is_plausible
+            and self._unrepaired_peers is not None
+            and len(suspect_peers) == len(other_peers)
+        ):
+            is_outvoted = not await self._context.run_in_thread(self._can_abstain, local_repaired, claimed)
+        if is_outvoted:
+            for endpoint in suspect_peers:
+                del higher_watermarks[endpoint]
+                self._state_machine.mark_failed(
+                    endpoint, "reports purging tombstones that other replicas have not repaired yet"
+                )
+        for endpoint in higher_watermarks:
+            self._state_machine.retry_peer(endpoint, "keeps raising its purge watermark")
+        self._purge_watermarks = tombstones.merge_versions(local_watermarks, *higher_watermarks.values())
+        return bool(higher_watermarks)
+
+    def _can_abstain(self, repaired: tombstones.Versions, claimed: tombstones.Versions) -> bool:
+        """Return True if this replica has no history and would not become stale through the ``claimed`` purge."""
+        if repaired[tombstones.overlapping_buckets(self._range)].all():
+            return False
+        return not self._context.watermarks.find_stale_buckets(self._range, claimed, is_trial=True).any()
+
+    # --- finding differences ---
+
+    async def _find_differences(self, peers: tuple[str, ...], *, with_digests: bool) -> None:
+        context, snapshot = self._context, self._snapshot
+        if snapshot is None:
+            raise RuntimeError("the roots must be compared before the search for differences")
+        if self._purge_watermarks is not None:
+            await context.run_in_thread(
+                check_not_stale,
+                context.watermarks,
+                self._range,
+                self._purge_watermarks,
+                context.local_endpoint,
+                context.config,
+            )
+
+        async def locate(client: PeerClient) -> None:
+            try:
+                result = await self._diff_with_peer(client, snapshot, with_digests=with_digests)
+            except PeerMessageError as error:
+                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
+            self._state_machine.record_diff(client.endpoint, result)
+            self._progress.report_detail(
+                f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(result.difference)} rows "
+                f"out of sync for {context.keyspace}"
+            )
+
+        await self._run_for_each_peer(peers, locate)
+
+    async def _diff_with_peer(self, client: PeerClient, snapshot: ReplicaSnapshot, *, with_digests: bool) -> DiffResult:
+        context, result = self._context, self._compare_results[client.endpoint]
+        salt = context.random.getrandbits(_SALT_BITS)
+
+        def create_locator() -> Locator:
+            return Locator(
+                snapshot,
+                remote_count=result.root_count,
+                strategy=context.options.strategy,
+                with_digests=with_digests,
+                salt=salt,
+                rows_max=self._pass_rows_max,
+            )
+
+        async with self._snapshot_lock:
+            locator = await context.run_in_thread(create_locator)
+        while True:
+            async with self._snapshot_lock:
+                request = await context.run_in_thread(locator.next_request)
+            if request is None:
+                break
+            response = await client.locate(request)
+            async with self._snapshot_lock:
+                await context.run_in_thread(locator.feed, response)
+        async with self._snapshot_lock:
+            difference = await context.run_in_thread(lambda: locator.difference)
+        self._progress.add_strategies(locator.rows_by_strategy)
+        is_search_complete = locator.complete_to == TOKEN_MAX
+        return DiffResult(
+            difference,
+            complete_to=locator.complete_to,
+            with_digests=locator.has_compared_digests,
+            has_inconsistent_hashes=is_search_complete and not len(difference),
+        )
+
+    @property
+    def _pass_rows_max(self) -> int:
+        """The maximum number of differing rows to find in one pass.
+
+        A normal repair is also limited by ``pass_bytes_max``. Previews and pulls use ``DIFFERENCE_ROWS_MAX`` instead,
+        because they leave differences in place and a second pass would find the same rows again. Skipped rows are
+        found again too, so they do not count toward the limit.
+        """
+        config = self._context.config
+        if self._context.options.mode is not RepairMode.REPAIR:
+            return DIFFERENCE_ROWS_MAX
+        rows_max = max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
+        return rows_max + min(2 * self._state_machine.rows_skipped, DIFFERENCE_ROWS_MAX)
+
+    async def _measure_transfers(self, plan: RepairPlan | None) -> bool:
+        """Add the size of each transfer to the preview. Return False if a peer failed and validation must restart."""
+        context = self._context
+        await self._close_snapshot()
+        if plan is None:
+            return True
+        store, row_bytes_max = context.replica.store, context.config.row_bytes_max
+        live_peers = self._state_machine.active_peers
+        sums_by_flow: dict[tuple[str, str], RowSums] = {}
+        try:
+            for transfer in plan.transfers:
+                source = self._clients[live_peers[transfer.source - 1]] if transfer.source else None
+                sums, skipped = RowSums(), SkippedRows()
+                for start in range(0, len(transfer.tokens), ROWS_PER_MEASURE_MAX):
+                    page = transfer.tokens[start : start + ROWS_PER_MEASURE_MAX]
+                    if source is not None:
+                        sums = sums.plus(await source.measure(page, skipped))
+                    else:
+                        rows = read_rows(store, page.tolist(), skipped, self._purge_watermarks, row_bytes_max)
+                        sums = sums.plus(await context.run_in_thread(RowSums.from_rows, rows))
+                self._skip_report.add(source, skipped, is_source=True)
+                endpoints = [context.local_endpoint, *live_peers]
+                sums_by_flow[endpoints[transfer.source], endpoints[transfer.target]] = sums
+        except PeerError as error:
+            self._state_machine.mark_failed(error.endpoint, error.detail)
+            self._state_machine.restart()
+            return False
+        for flow, sums in sums_by_flow.items():
+            self._progress.add_preview(*flow, sums)
+        return True
+
+    # --- streaming ---
+
+    async def _stream_rows(self, plan: RepairPlan, complete_to: int) -> None:
+        self._progress.set_state(RepairState.STREAMING)
+        start_fraction, end_fraction = self._fraction_span
+        range_fraction = (min(complete_to, self._range.last) - self._range.first) / (
+            self._range.last - self._range.first + 1
+        )
+        self._progress.start_streaming_pass(
+            plan.copies,
+            start_fraction + (end_fraction - start_fraction) * _STREAMING_PROGRESS_FRACTION * range_fraction,
+        )
+        clients = [self._clients[endpoint] for endpoint in self._state_machine.active_peers]
+        sync_task = SyncTask(
+            self._context,
+            self._progress,
+            self._state_machine,
+            clients,
+            self._open_session,
+            skip_report=self._skip_report,
+            purge_watermarks=self._purge_watermarks,
+        )
+        self._state_machine.record_streamed(all_delivered=await sync_task.run(plan))
+
+    async def _open_session(self, client: PeerClient) -> None:
+        """Open a session on a peer that has none because it is in sync with this node, so that it can receive rows."""
+        result = await client.compare(
+            self._root,
+            self._purge_watermarks,
+            epoch=self._context.replica.epoch,
+            open_session=OpenSession.ALWAYS,
+            forced=self._context.options.force,
+        )
+        _check_not_leased(client.endpoint, result)
+        if result.rejection is not None:
+            raise PeerError(client.endpoint, f"cannot participate: {result.rejection.detail}")
+
+    # --- helpers ---
+
+    async def _run_for_each_peer(
+        self, peers: Iterable[str], step: Callable[[PeerClient], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Run ``step`` for all ``peers`` concurrently. Peer errors are recorded in the state machine, not raised."""
+
+        async def run_step(client: PeerClient) -> None:
+            try:
+                await step(client)
+            except SessionLostError as error:
+                self._state_machine.retry_peer(client.endpoint, error.detail)
+            except PeerError as error:
+                self._state_machine.mark_failed(client.endpoint, error.detail)
+
+        await run_concurrently(run_step(self._clients[endpoint]) for endpoint in peers)
+
+    async def _renew_leases(self) -> None:
+        """Renew each lease independently, so that a hung peer cannot make the sessions on other peers expire."""
+        await run_concurrently(
+            [self._renew_local_lease(), *(self._send_heartbeats(client) for client in self._clients.values())]
+        )
+
+    async def _send_heartbeats(self, client: PeerClient) -> None:
+        while True:
+            await asyncio.sleep(self._context.config.heartbeat_seconds)
+            # If the session was lost, the next request will report it.
+            with suppress(PeerError):
+                await client.heartbeat()
+
+    async def _renew_local_lease(self) -> None:
+        while True:
+            await asyncio.sleep(self._context.config.heartbeat_seconds)
+            if not self._context.leases.renew_lease(self._session_id):
+                # The lease expired while this process was stalled. If another repair took it, the peers report that.
+                self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
+
+    async def _close_snapshot(self) -> None:
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None:
+            await close_in_thread(self._context.executor, snapshot.close)
+
+    async def _close_sessions(self) -> None:
+        """Close the session on every peer. A peer that does not respond closes it when the lease expires."""
+
+        async def close(client: PeerClient) -> None:
+            with suppress(PeerError, TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
+                    await client.close_session()
+
+        await run_concurrently(close(client) for client in self._clients.values())
+
+
+def _check_not_leased(endpoint: str, result: CompareResult) -> None:
+    """Abort the session if another repair holds the range on ``endpoint``, so that the coordinator retries it later."""
+    if result.rejection is not None and result.rejection.kind is RejectionKind.LEASED:
+        holder = result.rejection.holder or "another node"
+        raise RangeLeasedError(
+            f"an overlapping range on {endpoint} is held by a repair that {holder} coordinates", endpoint
+        )
+
+
+async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Run a short cleanup coroutine to completion, deferring any cancellation until it has finished."""
+    task = asyncio.create_task(cleanup)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await shield_quietly(task)
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation

@@ -1,0 +1,278 @@
+"""Streams the rows of a repair plan between replicas.
+
+This node fetches the rows that it lacks, and every other replica receives its missing rows from a replica that has
+them. All transfers of a plan run concurrently, except that rows which this node relays are sent last. Each transfer is
+split into pages, so that a lost connection wastes little work. When a page finishes, its rows are durable on the
+receiver, except for those that were reported as skipped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core.modes import RepairMode
+from antientropy.core.repair import LOCAL, SessionStateMachine
+from antientropy.core.rows import Row
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.sync_plan import RepairPlan, Transfer
+from antientropy.errors import PeerError, SessionLostError
+from antientropy.limits import (
+    CHUNK_ROWS_SENT_MAX,
+    PUSH_BYTES_MAX,
+    ROWS_PER_COMMIT,
+    ROWS_PER_PUSH_MAX,
+    SKIPPED_ROWS_LISTED_MAX,
+)
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.rpc.client import PeerClient
+from antientropy.repair.rpc.codec import TransferResult
+from antientropy.replica.row_io import apply_rows, read_rows
+
+Tokens = NDArray[np.uint64]
+Result = TypeVar("Result")
+
+
+class SkipReport:
+    """Collects the rows that replicas skip during one session, and notifies the state machine of them.
+
+    Args:
+        local_endpoint: The endpoint of this node.
+        state_machine: The state machine of the session.
+    """
+
+    def __init__(self, local_endpoint: str, state_machine: SessionStateMachine) -> None:
+        self._local_endpoint = local_endpoint
+        self._state_machine = state_machine
+        self._tokens_by_description: dict[str, int] = {}
+
+    def add(self, client: PeerClient | None, skipped: SkippedRows, *, is_source: bool) -> None:
+        """Record the rows that a peer, or this node if ``client`` is None, could not send or store."""
+        self._state_machine.record_skipped(client.endpoint if client else LOCAL, skipped.tokens, is_source=is_source)
+        for row in skipped.listed:
+            if len(self._tokens_by_description) < SKIPPED_ROWS_LISTED_MAX:
+                self._tokens_by_description[row.describe(client.endpoint if client else self._local_endpoint)] = (
+                    row.token
+                )
+
+    def describe(self) -> tuple[str, ...]:
+        """Return a clause for each of the first skipped rows, and one that counts the others."""
+        count = self._state_machine.rows_skipped - len(set(self._tokens_by_description.values()))
+        others = [f"{count:,} more row{' was' if count == 1 else 's were'} skipped"] if count else []
+        return (*self._tokens_by_description, *others)
+
+
+class SyncTask:
+    """Executes the transfers of one repair plan.
+
+    Args:
+        context: The parameters and dependencies of the repair.
+        progress: The progress of the repair, which counts the streamed rows.
+        state_machine: The state machine of the session, which is notified when a peer fails.
+        clients: The clients for replicas 1, 2, ... of the plan. Replica 0 is this node.
+        open_session: A function that opens a session on a peer. A peer that is in sync with this node has no session
+            yet, and needs one to receive rows from a third replica.
+        skip_report: The report that receives the rows that cannot be sent or stored.
+        purge_watermarks: The purge watermarks of the session. Older tombstones are not sent.
+    """
+
+    def __init__(
+        self,
+        context: RepairContext,
+        progress: RepairProgress,
+        state_machine: SessionStateMachine,
+        clients: list[PeerClient],
+        open_session: Callable[[PeerClient], Coroutine[Any, Any, None]],
+        *,
+        skip_report: SkipReport,
+        purge_watermarks: NDArray[np.uint64] | None,
+    ) -> None:
+        self._skip_report = skip_report
+        self._purge_watermarks = purge_watermarks
+        self._context = context
+        self._progress = progress
+        self._state_machine = state_machine
+        self._clients = clients
+        self._open_session = open_session
+        self._rows_per_page = max(1, min(ROWS_PER_PUSH_MAX, PUSH_BYTES_MAX // context.average_row_bytes))
+
+    async def run(self, plan: RepairPlan) -> bool:
+        """Run all transfers of ``plan`` and wait for them to finish.
+
+        Returns:
+            True if every row was either delivered or reported as skipped.
+
+        Raises:
+            StoreError: The local store failed. Rows that were already applied are kept.
+        """
+        transfers = plan.transfers
+        peer_indexes = {index for transfer in transfers for index in (transfer.source, transfer.target)} - {0}
+        if len(plan.colliding_tokens):
+            peer_indexes = set(range(1, len(self._clients) + 1))
+        clients_without_session = [
+            client
+            for index, client in enumerate(self._clients, 1)
+            if index in peer_indexes and not client.is_session_open
+        ]
+        await run_concurrently(self._try_step(client, self._open_session(client)) for client in clients_without_session)
+        successes = await run_concurrently(self._run_transfer(part) for part in transfers if not part.is_relay)
+        successes += await run_concurrently(self._run_transfer(part) for part in transfers if part.is_relay)
+        if len(plan.colliding_tokens):
+            successes.append(await self._sync_colliding_tokens(plan))
+        return all(successes)
+
+    async def _run_transfer(self, transfer: Transfer) -> bool:
+        source = self._clients[transfer.source - 1] if transfer.source else None
+        target = self._clients[transfer.target - 1] if transfer.target else None
+        for start in range(0, len(transfer.tokens), self._rows_per_page):
+            page = transfer.tokens[start : start + self._rows_per_page]
+            if not (
+                self._is_available(source)
+                and self._is_available(target)
+                and await self._stream_page(source, target, page)
+            ):
+                return False
+        local_endpoint = self._context.local_endpoint
+        self._progress.report_detail(
+            f"Endpoint {source.endpoint if source else local_endpoint} sent {len(transfer.tokens)} "
+            f"row{'s' * (len(transfer.tokens) != 1)} to "
+            f"{target.endpoint if target else local_endpoint} for {self._context.keyspace}"
+        )
+        return True
+
+    def _is_available(self, client: PeerClient | None) -> bool:
+        return client is None or self._state_machine.is_participating(client.endpoint)
+
+    async def _stream_page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
+        """Stream the rows at ``tokens`` and return True on success. A source or target of None means this node."""
+        if source is None and target is not None:
+            return await self._try_step(target, self._push(target, tokens))
+        if source is not None and target is None:
+            return await self._try_step(source, self._fetch(source, tokens))
+        if source is None or target is None:
+            raise ValueError("invalid transfer: this node is both the source and the target")
+        return await self._send_between_peers(source, target, tokens)
+
+    async def _fetch(self, source: PeerClient, tokens: Tokens) -> None:
+        batch: list[Row] = []
+        unsent = SkippedRows()
+        async with aclosing(source.fetch(tokens, unsent)) as chunks:
+            async for rows in chunks:
+                batch += rows
+                # A short chunk may contain large rows, so apply it now instead of accumulating them in memory.
+                if len(batch) >= ROWS_PER_COMMIT or len(rows) < CHUNK_ROWS_SENT_MAX:
+                    await self._apply(batch)
+                    batch = []
+        if batch:
+            await self._apply(batch)
+        self._skip_report.add(source, unsent, is_source=True)
+
+    async def _apply(self, rows: Sequence[Row]) -> None:
+        context, unstored = self._context, SkippedRows()
+        self._progress.add_rows_applied(
+            await context.run_in_thread(apply_rows, context.replica.store, rows, unstored, context.config.row_bytes_max)
+        )
+        self._progress.add_rows_streamed(len(rows) - len(unstored.tokens))
+        self._skip_report.add(None, unstored, is_source=False)
+
+    async def _push(self, target: PeerClient, tokens: Tokens) -> None:
+        store, row_bytes_max, unsent = self._context.replica.store, self._context.config.row_bytes_max, SkippedRows()
+        make_rows = partial(read_rows, store, tokens.tolist(), unsent, self._purge_watermarks, row_bytes_max)
+        with _InFlightCounter(self._progress) as counter:
+            result = await target.push(make_rows, counter.set_rows_sent)
+            counter.acknowledge(result)
+        self._skip_report.add(None, unsent, is_source=True)
+        self._skip_report.add(target, result.unstored, is_source=False)
+
+    async def _send_between_peers(self, source: PeerClient, target: PeerClient, tokens: Tokens) -> bool:
+        """Ask ``source`` to stream rows directly to ``target``, and return whether that succeeded."""
+        try:
+            with _InFlightCounter(self._progress) as counter:
+                result = await source.send_rows(target.endpoint, tokens, counter.set_rows_sent)
+                counter.acknowledge(result)
+        except SessionLostError as error:
+            self._state_machine.retry_peer(source.endpoint, error.detail)
+        except PeerError as error:
+            # The next comparison will show whether one of the peers has failed or only the link between them.
+            self._progress.add_broken_link(source.endpoint, target.endpoint)
+            self._progress.report(
+                f"Endpoint {source.endpoint} could not send rows to {target.endpoint} ({error.detail}): "
+                "the rows will be sent by another route"
+            )
+        else:
+            self._skip_report.add(source, result.unsent, is_source=True)
+            self._skip_report.add(target, result.unstored, is_source=False)
+            return True
+        return False
+
+    async def _sync_colliding_tokens(self, plan: RepairPlan) -> bool:
+        """Sync rows whose keys share a token: fetch them from all peers and, except in pull mode, push them back."""
+        all_succeeded = True
+        for index, client in enumerate(self._clients, start=1):
+            all_succeeded &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)
+        if self._context.options.mode is not RepairMode.PULL:
+            for client in self._clients:
+                all_succeeded &= await self._stream_in_pages(client, plan.colliding_tokens, self._push)
+        return all_succeeded
+
+    async def _stream_in_pages(
+        self, client: PeerClient, tokens: Tokens, stream_page: Callable[[PeerClient, Tokens], Coroutine[Any, Any, None]]
+    ) -> bool:
+        for start in range(0, len(tokens), self._rows_per_page):
+            page = tokens[start : start + self._rows_per_page]
+            if not (self._is_available(client) and await self._try_step(client, stream_page(client, page))):
+                return False
+        return True
+
+    async def _try_step(self, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
+        """Await ``step`` and return True on success. Peer errors are recorded in the state machine, not raised."""
+        try:
+            await step
+        except SessionLostError as error:
+            self._state_machine.retry_peer(client.endpoint, error.detail)
+            return False
+        except PeerError as error:
+            self._state_machine.mark_failed(client.endpoint, error.detail)
+            return False
+        return True
+
+
+class _InFlightCounter:
+    """A context manager that counts rows as they are sent, and subtracts the unacknowledged ones on exit."""
+
+    def __init__(self, progress: RepairProgress) -> None:
+        self._progress = progress
+        self._rows_sent = self._rows_acknowledged = 0
+
+    def __enter__(self) -> _InFlightCounter:
+        return self
+
+    def set_rows_sent(self, row_count: int) -> None:
+        """Set the number of rows sent so far. The number decreases when a stream is retried."""
+        self._progress.add_rows_streamed(row_count - self._rows_sent)
+        self._rows_sent = row_count
+
+    def acknowledge(self, result: TransferResult) -> None:
+        """Record how many rows the receiver acknowledged, and how many of those changed its store."""
+        self._progress.add_rows_applied(result.rows_applied)
+        self._rows_acknowledged = max(0, result.rows_sent - len(result.unstored.tokens))
+
+    def __exit__(self, *_error: object) -> None:
+        self.set_rows_sent(self._rows_acknowledged)
+
+
+async def run_concurrently(coroutines: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
+    """Run coroutines concurrently and return their results. The first error cancels the others and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
+    except BaseExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [task.result() for task in tasks]

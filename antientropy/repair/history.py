@@ -1,0 +1,347 @@
+"""The repair history of a node: its finished repairs, and when each range was last repaired.
+
+The history is kept in memory and in a JSON Lines file, so that it survives a restart. It is used for reports to
+operators and by the scheduler, which treats a missing entry as "not repaired yet". Losing entries is therefore
+safe, and a full disk or a corrupt file never prevents a repair from running.
+
+Each node records only the repairs that it coordinated. To find out when a range was last repaired, the histories of all
+of its replicas must be combined.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from enum import Enum
+from heapq import heappop, heappush
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core import tombstones
+from antientropy.core.modes import RepairMode
+from antientropy.core.tokens import TokenRange, subtract
+from antientropy.errors import PeerMessageError
+from antientropy.limits import HISTORY_LINES_MAX, HISTORY_REPAIRS_MAX, REPAIRED_RANGES_MAX
+from antientropy.repair.membership import Membership, ReplicatedRange
+from antientropy.repair.models import RangeSummary, RepairInfo, RepairState, RepairStatistics
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.transport import CallError, PeerTransport
+from antientropy.v1 import repair_pb2 as pb
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+HISTORY_FILE_NAME: Final = "repairs.jsonl"
+#: The timeout for fetching a peer's history. It is short because an operator is waiting. Slower peers are skipped.
+FETCH_TIMEOUT_SECONDS: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RepairedRange:
+    """The most recent repair of a range in which every replica participated."""
+
+    token_range: TokenRange
+    replicas: tuple[str, ...]
+    """The sorted endpoints of the participants. The entry is valid only for this exact set of replicas."""
+    repaired_at: float
+    """The start time of the repair, in seconds since the epoch."""
+    differences: int
+    """The number of differing rows that the repair found."""
+
+
+class RepairHistory:
+    """The finished repairs and repaired ranges of one node.
+
+    Use it from a single event loop. Each entry (about 1 kB) is appended to the file immediately, without an fsync.
+
+    Args:
+        data_dir: The directory of the history file, which is created if it is missing. If None, the history is kept in
+            memory only.
+    """
+
+    def __init__(self, data_dir: Path | None) -> None:
+        self._path = None if data_dir is None else data_dir / HISTORY_FILE_NAME
+        self._repairs: deque[RepairInfo] = deque(maxlen=HISTORY_REPAIRS_MAX)
+        self._ranges: dict[str, list[RepairedRange]] = {}
+        self._line_count = 0
+        self._has_io_error = False
+
+    def load(self) -> None:
+        """Load the history file, skipping corrupt lines, and compact it. This method blocks."""
+        if self._path is None:
+            return
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            text = self._path.read_text("utf-8", errors="replace") if self._path.exists() else ""
+        except OSError as error:
+            self._log_io_error(error)
+            return
+        corrupt_line_count = 0
+        for line in text.splitlines():
+            try:
+                self._load_entry(json.loads(line))
+            except (ValueError, TypeError, KeyError):
+                corrupt_line_count += 1
+        if corrupt_line_count:
+            logger.warning("skipped %d corrupt lines in the repair history %s", corrupt_line_count, self._path)
+        self._rewrite()
+
+    @property
+    def repairs(self) -> list[RepairInfo]:
+        """The finished repairs, most recent first."""
+        return list(reversed(self._repairs))
+
+    def ranges(self, keyspace: str) -> Sequence[RepairedRange]:
+        """Return the last complete repair of each range in ``keyspace``, as disjoint entries in token order."""
+        return self._ranges.get(keyspace, [])
+
+    def add_repair(self, repair: RepairInfo) -> None:
+        """Record a finished repair."""
+        self._repairs.append(repair)
+        self._append(_format_repair(repair))
+
+    def add_range(self, keyspace: str, entry: RepairedRange) -> None:
+        """Record that a range was repaired with all of its replicas, replacing older entries for the same tokens."""
+        self._put_range(keyspace, entry)
+        self._append(_format_range(keyspace, entry))
+
+    def _put_range(self, keyspace: str, entry: RepairedRange) -> None:
+        entries, token_range = self._ranges.get(keyspace, []), entry.token_range
+        first = bisect_left(entries, token_range.first, key=lambda part: part.token_range.last)
+        end = bisect_right(entries, token_range.last, key=lambda part: part.token_range.first)
+        remainders = [
+            replace(old_entry, token_range=remainder)
+            for old_entry in entries[first:end]
+            for remainder in subtract(old_entry.token_range, [token_range])
+        ]
+        new_entries = sorted([*remainders, entry], key=lambda part: part.token_range)
+        self._ranges[keyspace] = entries[:first] + new_entries + entries[end:]
+
+    # --- persistence ---
+
+    def _load_entry(self, entry: dict[str, Any]) -> None:
+        if "session" in entry:
+            self._repairs.append(_parse_repair(entry["session"]))
+            return
+        fields = entry["repaired"]
+        fields |= {"token_range": TokenRange(**fields["token_range"]), "replicas": tuple(fields["replicas"])}
+        self._put_range(entry["keyspace"], RepairedRange(**fields))
+
+    def _append(self, line: str) -> None:
+        if self._path is None:
+            return
+        self._line_count += 1
+        if self._line_count > HISTORY_LINES_MAX:
+            self._rewrite()
+            return
+        try:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(line)
+        except OSError as error:
+            self._log_io_error(error)
+        else:
+            self._has_io_error = False
+
+    def _rewrite(self) -> None:
+        """Compact the file by rewriting it with only the current entries."""
+        if self._path is None:
+            return
+        lines = [*self._format_all_entries()]
+        self._line_count = len(lines)
+        temporary_path = self._path.with_suffix(".new")
+        try:
+            temporary_path.write_text("".join(lines), "utf-8")
+            temporary_path.replace(self._path)
+        except OSError as error:
+            self._log_io_error(error)
+
+    def _format_all_entries(self) -> Iterator[str]:
+        for keyspace, ranges in self._ranges.items():
+            yield from (_format_range(keyspace, entry) for entry in ranges)
+        yield from map(_format_repair, self._repairs)
+
+    def _log_io_error(self, error: OSError) -> None:
+        if not self._has_io_error:
+            logger.warning(
+                "cannot access the repair history %s: %s; repairs continue, but the history is not saved",
+                self._path,
+                error.strerror,
+            )
+        self._has_io_error = True
+
+
+def _format_line(entry: dict[str, Any]) -> str:
+    def encode_enum(value: Enum) -> Any:
+        return value.value
+
+    return json.dumps(entry, default=encode_enum, separators=(",", ":")) + "\n"
+
+
+def _format_repair(repair: RepairInfo) -> str:
+    # The file format calls a repair a "session". Renaming the keys would make existing histories unreadable.
+    fields = asdict(repair)
+    return _format_line({"session": {"session_id": fields.pop("repair_id"), **fields}})
+
+
+def _format_range(keyspace: str, entry: RepairedRange) -> str:
+    return _format_line({"keyspace": keyspace, "repaired": asdict(entry)})
+
+
+def _parse_repair(fields: dict[str, Any]) -> RepairInfo:
+    fields["repair_id"] = fields["session_id"]
+    del fields["session_id"]
+    return RepairInfo(
+        **fields
+        | {
+            "state": RepairState(fields["state"]),
+            "mode": RepairMode(fields["mode"]),
+            "replicas": tuple(fields["replicas"]),
+            "token_ranges": tuple(TokenRange(**token_range) for token_range in fields["token_ranges"]),
+            "statistics": RepairStatistics(**fields["statistics"]),
+        }
+    )
+
+
+# --- combining the histories of all replicas ---
+
+
+def summarize_ranges(
+    keyspace: str,
+    local_ranges: Sequence[ReplicatedRange],
+    repaired_ranges: Iterable[RepairedRange],
+    purge_watermarks: NDArray[np.uint64],
+    unreachable_peers: frozenset[str] = frozenset(),
+) -> list[RangeSummary]:
+    """Return a summary of each local range, including when it was last repaired with its current replicas.
+
+    Args:
+        keyspace: The keyspace of the ranges.
+        local_ranges: The ranges that this node holds.
+        repaired_ranges: The history entries of all replicas, which may overlap.
+        purge_watermarks: The local purge watermark of each bucket, with shape (256,).
+        unreachable_peers: The replicas whose history could not be fetched.
+    """
+    entries_by_replicas: defaultdict[tuple[str, ...], list[RepairedRange]] = defaultdict(list)
+    for entry in repaired_ranges:
+        entries_by_replicas[entry.replicas].append(entry)
+    latest_repairs = {replicas: _LatestRepairs(entries) for replicas, entries in entries_by_replicas.items()}
+    summaries = []
+    for local_range in local_ranges:
+        repairs = latest_repairs.get(tuple(sorted(local_range.replicas)))
+        oldest_entry = None if repairs is None else repairs.find_oldest(local_range.token_range)
+        summaries.append(
+            RangeSummary(
+                keyspace=keyspace,
+                token_range=local_range.token_range,
+                repaired_at=None if oldest_entry is None else oldest_entry.repaired_at,
+                purged_version=int(purge_watermarks[tombstones.overlapping_buckets(local_range.token_range)].min()),
+                differences_last=0 if oldest_entry is None else oldest_entry.differences,
+                not_asked=tuple(sorted(unreachable_peers.intersection(local_range.replicas))),
+            )
+        )
+    return summaries
+
+
+class _LatestRepairs:
+    """The latest repair of every token, computed from n overlapping entries in one sweep of O(n log n) steps."""
+
+    def __init__(self, entries: Sequence[RepairedRange]) -> None:
+        self._entries_newest_first = sorted(entries, key=lambda entry: -entry.repaired_at)
+        ranges = [entry.token_range for entry in self._entries_newest_first]
+        self._segment_firsts = sorted({0, *(part.first for part in ranges), *(part.last + 1 for part in ranges)})
+        self._ranks: list[int] = []
+        """For each segment, the position of the newest entry that covers it, or the number of entries if none does."""
+        pending_ranks = sorted(range(len(ranges)), key=lambda rank: -ranges[rank].first)
+        started_ranks: list[int] = []
+        for first in self._segment_firsts:
+            while pending_ranks and ranges[pending_ranks[-1]].first <= first:
+                heappush(started_ranks, pending_ranks.pop())
+            while started_ranks and ranges[started_ranks[0]].last < first:
+                heappop(started_ranks)
+            self._ranks.append(started_ranks[0] if started_ranks else len(ranges))
+
+    def find_oldest(self, token_range: TokenRange) -> RepairedRange | None:
+        """Return the oldest of the latest repairs of the tokens in a range, or None if a token was never repaired."""
+        first = bisect_right(self._segment_firsts, token_range.first) - 1
+        rank = max(self._ranks[first : bisect_right(self._segment_firsts, token_range.last)])
+        return self._entries_newest_first[rank] if rank < len(self._entries_newest_first) else None
+
+
+def build_history_response(repaired_ranges: Iterable[RepairedRange]) -> pb.RecallResponse:
+    """Build the response to a peer's request for this node's history."""
+    response = pb.RecallResponse()
+    for entry in list(repaired_ranges)[:REPAIRED_RANGES_MAX]:
+        message = response.ranges.add(
+            replicas_hash=codec.hash_replicas(entry.replicas),
+            repaired_at=entry.repaired_at,
+            differences=entry.differences,
+        )
+        codec.write_range(message, entry.token_range)
+    return response
+
+
+async def fetch_peer_histories(
+    transport: PeerTransport, membership: Membership, keyspace: str
+) -> tuple[list[RepairedRange], frozenset[str]]:
+    """Fetch the histories of all other replicas.
+
+    Repairs that involved a different set of replicas than the current one are ignored.
+
+    Returns:
+        The history entries, and the endpoints of the replicas that are down or did not respond.
+    """
+    local_ranges = membership.ranges(keyspace)
+    replicas = {codec.hash_replicas(part.replicas): tuple(sorted(part.replicas)) for part in local_ranges}
+    peers = {endpoint for part in local_ranges for endpoint in part.replicas} - {membership.local_endpoint}
+    live_peers = sorted(endpoint for endpoint in peers if membership.is_alive(endpoint))
+    results = await asyncio.gather(
+        *[_fetch_history(transport, endpoint, keyspace, replicas) for endpoint in live_peers]
+    )
+    histories = {
+        endpoint: entries for endpoint, entries in zip(live_peers, results, strict=True) if entries is not None
+    }
+    return [part for entries in histories.values() for part in entries], frozenset(peers - histories.keys())
+
+
+async def _fetch_history(
+    transport: PeerTransport, endpoint: str, keyspace: str, replicas_by_hash: dict[int, tuple[str, ...]]
+) -> list[RepairedRange] | None:
+    try:
+        response = await transport.connect(endpoint).unary(
+            "Recall", pb.RecallRequest(keyspace=keyspace), FETCH_TIMEOUT_SECONDS
+        )
+        return (
+            None if not isinstance(response, pb.RecallResponse) else _parse_history_response(response, replicas_by_hash)
+        )
+    except (CallError, PeerMessageError) as error:
+        logger.debug("failed to fetch the repair history from %s for keyspace %s: %s", endpoint, keyspace, error)
+        return None
+
+
+def _parse_history_response(
+    response: pb.RecallResponse, replicas_by_hash: dict[int, tuple[str, ...]]
+) -> list[RepairedRange]:
+    if len(response.ranges) > REPAIRED_RANGES_MAX:
+        raise PeerMessageError(
+            f"too many repaired ranges: expected at most {REPAIRED_RANGES_MAX}, got {len(response.ranges)}"
+        )
+    if not all(math.isfinite(entry.repaired_at) and entry.repaired_at >= 0 for entry in response.ranges):
+        raise PeerMessageError("invalid repair time: expected a finite, non-negative number of seconds")
+    return [
+        RepairedRange(
+            token_range=codec.read_range(entry),
+            replicas=replicas_by_hash[entry.replicas_hash],
+            repaired_at=entry.repaired_at,
+            differences=entry.differences,
+        )
+        for entry in response.ranges
+        if entry.replicas_hash in replicas_by_hash
+    ]

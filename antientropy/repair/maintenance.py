@@ -1,0 +1,290 @@
+"""The background tasks of a repair service: building indexes, expiring idle sessions, purging tombstones and scrubbing.
+
+The scrub slowly rereads a store to find two kinds of corruption that comparing replicas cannot detect:
+
+- A row that no longer matches its digest. Replicas compare stored digests, so they would appear to be in sync forever.
+  The row is quarantined, and the next repair restores it.
+- An index that does not match the rows. The index is rebuilt.
+
+The scrub reads one bucket (1/256 of the token space) at a time. The number of the next bucket is saved in the store's
+metadata, so the scrub resumes after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from typing import Final
+
+from antientropy.config import RepairConfig
+from antientropy.core import tombstones
+from antientropy.core.hashing import next_epoch
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TokenRange, node_range
+from antientropy.errors import StoreError
+from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, PURGE_ROWS_PER_SLICE_MAX
+from antientropy.repair.membership import Membership
+from antientropy.repair.metrics import RepairMetrics
+from antientropy.repair.participant.handlers import PeerService
+from antientropy.replica.indexed import Replica, in_thread
+from antientropy.replica.watermarks import initialize_watermarks
+from antientropy.stores.base import as_quarantining_store, as_scrubbing_reader
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+
+#: The number of checks for expired sessions per lease period.
+_EXPIRY_CHECKS_PER_LEASE: Final = 5
+
+
+class Maintenance:
+    """Runs the background tasks of one repair service between ``start`` and ``stop``.
+
+    Args:
+        replicas: The local replicas, by keyspace.
+        peer_service: The service that holds the sessions to expire and the watermarks of each replica.
+        membership: The source of the local ranges and their replicas.
+        config: The purge and scrub settings.
+        clock: A function that returns the current time in seconds since the epoch.
+        executor: The executor for blocking store operations.
+        metrics: The metrics that count the results of the scrub.
+        is_repairing: A function that returns True while this node or a peer is comparing the replicas of a keyspace.
+            Nothing is purged meanwhile, because purging changes root hashes.
+    """
+
+    def __init__(
+        self,
+        replicas: Mapping[str, Replica],
+        peer_service: PeerService,
+        membership: Membership,
+        config: RepairConfig,
+        *,
+        clock: Callable[[], float],
+        executor: Executor,
+        metrics: RepairMetrics,
+        is_repairing: Callable[[str], bool],
+    ) -> None:
+        self._replicas = replicas
+        self._peer_service = peer_service
+        self._membership = membership
+        self._config = config
+        self._clock = clock
+        self._executor = executor
+        self._metrics = metrics
+        self._is_repairing = is_repairing
+        self._last_logged_version = 0
+        """The highest future watermark logged so far, which prevents duplicate log messages."""
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Reconcile the watermarks of each store with the local clock, and start the background tasks."""
+        for keyspace in self._replicas:
+            await self._run_and_log_errors("failed to initialize the watermarks", keyspace, self._reconcile_watermarks)
+            self._start_task("open", self._run_and_log_errors("failed to build the index", keyspace, self._build_index))
+            if self._config.scrub_period_seconds:
+                interval_seconds = self._config.scrub_period_seconds / BUCKETS
+                self._start_task(
+                    "scrub", self._run_periodically(interval_seconds, "scrub failed", keyspace, self._scrub)
+                )
+            interval_seconds = self._config.purge_interval_seconds
+            self._start_task(
+                "purge", self._run_periodically(interval_seconds, "failed to purge tombstones", keyspace, self.purge)
+            )
+        self._start_task("sweep", self._expire_sessions())
+
+    def _start_task(self, name: str, coroutine: Coroutine[None, None, None]) -> None:
+        self._tasks.append(asyncio.create_task(coroutine, name=f"antientropy {name}"))
+
+    async def stop(self) -> None:
+        """Cancel the background tasks and wait for them to exit. This is idempotent."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run_periodically(
+        self, interval_seconds: float, error_message: str, keyspace: str, step: Callable[[str], Awaitable[object]]
+    ) -> None:
+        while True:
+            await asyncio.sleep(interval_seconds)
+            await self._run_and_log_errors(error_message, keyspace, step)
+
+    async def _run_and_log_errors(
+        self, error_message: str, keyspace: str, step: Callable[[str], Awaitable[object]]
+    ) -> None:
+        """Run ``step`` and log any error instead of raising it, so that the step can be retried later."""
+        try:
+            await step(keyspace)
+        except StoreError as error:
+            logger.warning("keyspace %s: %s: %s", keyspace, error_message, error)
+        except Exception:  # An error in an application callback, for example, must not stop the other tasks.
+            logger.exception("keyspace %s: %s", keyspace, error_message)
+
+    async def _expire_sessions(self) -> None:
+        while True:
+            await asyncio.sleep(self._config.lease_seconds / _EXPIRY_CHECKS_PER_LEASE)
+            await self._peer_service.close_expired_sessions()
+
+    async def _build_index(self, keyspace: str) -> None:
+        await in_thread(self._executor, self._replicas[keyspace].open)
+
+    # --- watermarks and tombstones ---
+
+    async def _reconcile_watermarks(self, keyspace: str) -> None:
+        """Initialize the watermarks of an empty store, and roll back any write fence that is in the future."""
+        watermark_store, config, now = self._peer_service.watermarks[keyspace], self._config, self._clock()
+        if config.version_at is None:
+            return
+        version_max = config.version_at(now + CLOCK_AHEAD_SECONDS_MAX)
+        if await in_thread(self._executor, watermark_store.lower_future_fences, version_max):
+            logger.warning("keyspace %s: rolled back a write fence that was set while the clock was ahead", keyspace)
+        await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
+        watermarks = await in_thread(self._executor, watermark_store.read)
+        highest_version = max(int(watermarks.repaired.max()), int(watermarks.purge_watermarks.max()))
+        if config.version_time is not None and highest_version > max(self._last_logged_version, version_max):
+            self._last_logged_version = highest_version
+            logger.error(
+                "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until "
+                "then. If the clock is behind, correct it. If it was previously ahead, "
+                "move the local rows aside, restart the node and run a repair",
+                keyspace,
+                config.version_time(highest_version) - now,
+            )
+
+    async def purge(self, keyspace: str) -> int:
+        """Remove all purgeable tombstones of a keyspace.
+
+        Returns:
+            The number of tombstones removed.
+
+        Raises:
+            StoreError: The store failed. Tombstones removed before the failure stay removed.
+        """
+        await self._reconcile_watermarks(keyspace)
+        removed_count, batch_size = 0, PURGE_ROWS_PER_SLICE_MAX
+        while batch_size >= PURGE_ROWS_PER_SLICE_MAX and not self._is_repairing(keyspace):
+            local_ranges = [local_range.token_range for local_range in self._membership.ranges(keyspace)]
+            batch_size = await in_thread(self._executor, self._purge_batch, keyspace, local_ranges)
+            removed_count += batch_size
+        return removed_count
+
+    def _purge_batch(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> int:
+        store, watermark_store = self._replicas[keyspace].store, self._peer_service.watermarks[keyspace]
+        if not store.tombstone_count:
+            watermark_store.discard_purge_limits()
+            return 0
+        purge_limits = self._compute_purge_limits(keyspace, local_ranges)
+        purge_watermarks = watermark_store.read().with_purge(purge_limits, self._config.purge).purge_watermarks
+        removed_count = store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX) if purge_watermarks.any() else 0
+        if removed_count:
+            logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
+        return removed_count
+
+    def _compute_purge_limits(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> tombstones.Versions:
+        """Return the purge limit of each bucket. Tombstones older than the limit may be purged."""
+        config = self._config
+        if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
+            return tombstones.compute_time_based_watermarks(
+                self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds
+            )
+        return self._peer_service.watermarks[keyspace].get_purge_limits(local_ranges)
+
+    # --- scrub ---
+
+    async def _scrub(self, keyspace: str) -> None:
+        replica = self._replicas[keyspace]
+        try:
+            result = await in_thread(self._executor, scrub_next_bucket, replica)
+        except StoreError:
+            self._metrics.increment("antientropy_scrub_failures_total", keyspace=keyspace)
+            raise
+        self._metrics.increment("antientropy_scrub_rows_read_total", result.rows_read, keyspace=keyspace)
+        self._metrics.increment("antientropy_scrub_rows_damaged_total", result.rows_damaged, keyspace=keyspace)
+        self._metrics.increment("antientropy_scrub_drifts_total", int(result.has_drifted), keyspace=keyspace)
+        if result.bucket == BUCKETS - 1:
+            await self._rotate_epoch(keyspace)
+
+    async def _rotate_epoch(self, keyspace: str) -> None:
+        """Rebuild the index with a new hash seed, so that a hash collision cannot hide a difference forever.
+
+        Only the live replica with the lowest endpoint does this. The others adopt its epoch in the next comparison.
+        """
+        replicas = {endpoint for local_range in self._membership.ranges(keyspace) for endpoint in local_range.replicas}
+        local_endpoint = self._membership.local_endpoint
+        live_replicas = [
+            endpoint for endpoint in replicas if endpoint == local_endpoint or self._membership.is_alive(endpoint)
+        ]
+        if len(replicas) > 1 and min(live_replicas, default="") == local_endpoint:
+            logger.info("finished scrubbing keyspace %s; rebuilding its index with a new hash seed", keyspace)
+            replica = self._replicas[keyspace]
+            await asyncio.wrap_future(replica.rebuild(next_epoch(replica.epoch)))
+
+
+#: The name of the metadata entry that holds the next bucket to scrub.
+_SCRUB_POSITION_KEY: Final = "scrub"
+
+
+@dataclass(frozen=True, slots=True)
+class BucketScrubReport:
+    """The result of scrubbing one bucket."""
+
+    bucket: int
+    rows_read: int
+    rows_damaged: int
+    has_drifted: bool
+    """Whether the index was inconsistent with the rows, in which case a rebuild has been started."""
+
+
+def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
+    """Scrub the next bucket and advance the saved position. This function blocks.
+
+    Returns:
+        The result for the bucket.
+
+    Raises:
+        StoreError: The bucket could not be read. The next call continues with the following bucket.
+    """
+    position = replica.store.read_metadata(_SCRUB_POSITION_KEY)
+    bucket = 0 if position is None else int.from_bytes(position, "big") % BUCKETS
+    try:
+        return scrub_bucket(replica, bucket)
+    finally:
+        replica.store.write_metadata(_SCRUB_POSITION_KEY, ((bucket + 1) % BUCKETS).to_bytes(2, "big"))
+
+
+def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
+    """Verify the rows and the index of one bucket, and quarantine any corrupt rows. This function blocks.
+
+    Returns:
+        The result for the bucket.
+
+    Raises:
+        StoreError: The bucket could not be read.
+    """
+    rows_read, corrupt_keys = 0, list[bytes]()
+    reader = replica.store.read()
+    try:
+        verifier = as_scrubbing_reader(reader)
+        for batch in () if verifier is None else verifier.scrub(node_range(BUCKET_LEVEL, bucket)):
+            rows_read += batch.rows
+            corrupt_keys += batch.corrupt_ids
+    finally:
+        reader.close()
+    store = as_quarantining_store(replica.store)
+    if corrupt_keys and store is not None:
+        quarantined_count = store.quarantine(corrupt_keys)
+        logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", quarantined_count)
+    elif corrupt_keys:
+        logger.warning(
+            "scrub: found %d corrupt rows, such as %r, but the store cannot quarantine them; "
+            "repairs that read them will fail",
+            len(corrupt_keys),
+            corrupt_keys[0],
+        )
+    has_drifted = not replica.verify_bucket(bucket)
+    if has_drifted:
+        logger.warning("scrub: the index does not match the rows; rebuilding it")
+        replica.rebuild()
+    return BucketScrubReport(bucket, rows_read, len(corrupt_keys), has_drifted)

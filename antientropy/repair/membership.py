@@ -1,0 +1,317 @@
+"""The membership interface that repair depends on, and the selection of ranges and replicas for a repair."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Final, Protocol
+
+from antientropy.core.tokens import TokenRange, subtract
+from antientropy.errors import ConfigError, RepairRequestError
+from antientropy.limits import RANGES_PER_REPAIR_MAX, REPLICAS_MAX
+from antientropy.repair.models import RepairOptions
+
+#: Matches ``host:port``, where the host is a name, an IPv4 address, or an IPv6 address in brackets.
+_ENDPOINT_PATTERN: Final = re.compile(r"(?:\[[^\[\]\s]+\]|[^\[\]:\s]+):(\d{1,5})", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedRange:
+    """A token range and the replicas that hold it.
+
+    Args:
+        token_range: The range.
+        replicas: The sorted endpoints of all replicas, including this node and replicas that are down.
+        primary: The endpoint of the replica that repairs this range on its schedule and with ``nodetool repair -pr``.
+            The primary ranges of all nodes together cover each token exactly once, as in Cassandra.
+        is_complete: Whether ``replicas`` is known to list every replica. If False, repairs of the range do not count
+            toward tombstone purging.
+
+    Example:
+        >>> from antientropy import ReplicatedRange, TokenRange
+        >>> replicas = ("127.0.0.1:7100", "127.0.0.2:7100")
+        >>> ReplicatedRange(TokenRange.full(), replicas, primary=replicas[0]).is_complete
+        True
+    """
+
+    token_range: TokenRange
+    replicas: tuple[str, ...]
+    primary: str
+    is_complete: bool = True
+
+
+class Membership(Protocol):
+    """The source of replica placement and liveness information for a repair service.
+
+    The methods are called frequently and on the event loop, so they must not block.
+    """
+
+    @property
+    def local_endpoint(self) -> str:
+        """The ``host:port`` at which peers reach this node's repair service."""
+        ...
+
+    def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:
+        """Return the ranges of a keyspace that this node holds.
+
+        Args:
+            keyspace: The name of the keyspace.
+
+        Returns:
+            Disjoint ranges in ascending order. Any change in the result is treated as a ring change.
+        """
+        ...
+
+    def is_alive(self, endpoint: str) -> bool:
+        """Check whether a node is up.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            True if the failure detector considers the node alive.
+        """
+        ...
+
+    def datacenter(self, endpoint: str) -> str:
+        """Return the data center of a node.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            The name of the data center, or an empty string if it is unknown.
+        """
+        ...
+
+
+class FixedMembership:
+    """A :class:`Membership` for a fixed set of replicas, each of which holds every row of every keyspace.
+
+    All replicas are assumed to be alive. If a replica is down, the repair marks it as failed after a few timeouts.
+
+    Args:
+        local_endpoint: The ``host:port`` at which the other replicas reach this node.
+        replicas: The endpoints of the other replicas. This node may be included, so that all nodes can share one list.
+
+    Raises:
+        ConfigError: An endpoint is not a valid ``host:port``, or ``replicas`` is a string or lists only this node.
+
+    Example:
+        >>> from antientropy import FixedMembership
+        >>> membership = FixedMembership("127.0.0.1:7100", ["127.0.0.2:7100", "127.0.0.3:7100"])
+        >>> membership.ranges("orders")[0].replicas
+        ('127.0.0.1:7100', '127.0.0.2:7100', '127.0.0.3:7100')
+    """
+
+    def __init__(self, local_endpoint: str, replicas: Iterable[str]) -> None:
+        if isinstance(replicas, str):
+            raise ConfigError([f"replicas must be a list of endpoints, got the string {replicas!r}"])
+        other_replicas = tuple(replicas)
+        if problems := _validate_endpoints(local_endpoint, other_replicas):
+            raise ConfigError(problems)
+        all_replicas = tuple(sorted({local_endpoint, *other_replicas}))
+        self._local_endpoint = local_endpoint
+        self._ranges = (ReplicatedRange(TokenRange.full(), all_replicas, all_replicas[0]),)
+
+    @property
+    def local_endpoint(self) -> str:
+        """The ``host:port`` at which peers reach this node."""
+        return self._local_endpoint
+
+    def ranges(self, keyspace: str) -> Sequence[ReplicatedRange]:  # noqa: ARG002 - required by the protocol
+        """Return the ranges that this node holds.
+
+        Args:
+            keyspace: Ignored, because all keyspaces have the same replicas.
+
+        Returns:
+            A single range that covers all tokens.
+        """
+        return self._ranges
+
+    def is_alive(self, endpoint: str) -> bool:
+        """Check whether a node is assumed to be up.
+
+        Args:
+            endpoint: The node's ``host:port``.
+
+        Returns:
+            True if the node is one of the replicas.
+        """
+        return endpoint in self._ranges[0].replicas
+
+    def datacenter(self, endpoint: str) -> str:  # noqa: ARG002 - required by the protocol
+        """Return the data center of a node.
+
+        Args:
+            endpoint: Ignored, because a fixed membership has no data centers.
+
+        Returns:
+            An empty string.
+        """
+        return ""
+
+
+def _validate_endpoints(local_endpoint: str, other_replicas: Sequence[str]) -> list[str]:
+    problems = [
+        f"invalid endpoint {endpoint!r}: expected host:port, such as 10.0.0.1:7100"
+        for endpoint in (local_endpoint, *other_replicas)
+        if (match := _ENDPOINT_PATTERN.fullmatch(endpoint)) is None or not 0 < int(match[1]) < 1 << 16
+    ]
+    if other_replicas and set(other_replicas) == {local_endpoint}:
+        problems.append(f"replicas lists only this node ({local_endpoint}); add the endpoints of the other replicas")
+    return problems
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedRange:
+    """A range that was selected for a repair, together with the peers that participate.
+
+    :meth:`RepairService.repair` passes such ranges to ``on_repaired``.
+
+    Attributes:
+        token_range: The range. Adjacent ranges of the membership with the same replicas are merged into one.
+        replicas: The endpoints of all replicas of the range, including this node.
+        is_complete: Whether ``replicas`` is known to list every replica.
+        peers: The other replicas that were selected, including those that are down.
+
+    Example:
+        >>> from antientropy import SelectedRange, TokenRange
+        >>> SelectedRange(TokenRange.full(), ("db1:7100", "db2:7100"), is_complete=True, peers=("db2:7100",)).peers
+        ('db2:7100',)
+    """
+
+    token_range: TokenRange
+    replicas: tuple[str, ...]
+    is_complete: bool
+    peers: tuple[str, ...]
+
+
+def select_ranges(keyspace: str, options: RepairOptions, membership: Membership) -> list[SelectedRange]:
+    """Return the ranges and peers that ``options`` selects.
+
+    Adjacent ranges with the same replicas are merged, so that they can be validated in a single round trip.
+
+    Raises:
+        RepairRequestError: The options match no local range, select too many replicas, or name a range, peer or data
+            center that does not match the ring.
+    """
+    local_ranges = membership.ranges(keyspace)
+    matching_ranges = list(local_ranges)
+    if options.token_ranges:
+        _check_ranges_are_ordered(options.token_ranges)
+        matching_ranges = [
+            replace(local_range, token_range=overlap)
+            for requested_range in options.token_ranges
+            for local_range in find_overlapping(matching_ranges, requested_range)
+            if (overlap := local_range.token_range.intersection(requested_range)) is not None
+        ]
+    # The primary ranges of all nodes together cover the request, so it is not an error that one node has none of them.
+    if not (local_ranges if options.primary_only else matching_ranges):
+        raise RepairRequestError(f"this node holds no range of keyspace {keyspace} that matches the request")
+    if options.primary_only:
+        matching_ranges = [part for part in matching_ranges if part.primary == membership.local_endpoint]
+    if not matching_ranges:
+        return []
+    ranges = _merge_adjacent(sorted(matching_ranges, key=lambda local_range: local_range.token_range))
+    if len(ranges) > RANGES_PER_REPAIR_MAX:
+        raise RepairRequestError(
+            f"cannot repair {len(ranges)} ranges at once: at most {RANGES_PER_REPAIR_MAX} are supported"
+        )
+    if (replica_count := max(len(local_range.replicas) for local_range in ranges)) > REPLICAS_MAX:
+        raise RepairRequestError(
+            f"cannot repair a range with {replica_count} replicas: at most {REPLICAS_MAX} are supported"
+        )
+    peers = _select_peers(keyspace, options, ranges, membership)
+    return [
+        SelectedRange(
+            local_range.token_range,
+            local_range.replicas,
+            local_range.is_complete,
+            tuple(sorted(peers.intersection(local_range.replicas))),
+        )
+        for local_range in ranges
+    ]
+
+
+def find_overlapping(local_ranges: Sequence[ReplicatedRange], token_range: TokenRange) -> Sequence[ReplicatedRange]:
+    """Return those of the ascending, disjoint ``local_ranges`` that overlap ``token_range``."""
+    start = bisect_left(local_ranges, token_range.first, key=lambda local_range: local_range.token_range.last)
+    stop = bisect_left(local_ranges, token_range.last + 1, key=lambda local_range: local_range.token_range.first)
+    return local_ranges[start:stop]
+
+
+def is_covered(token_range: TokenRange, local_ranges: Sequence[ReplicatedRange]) -> bool:
+    """Return whether the ascending, disjoint ``local_ranges`` contain every token of ``token_range``."""
+    return not subtract(token_range, [local_range.token_range for local_range in local_ranges])
+
+
+def _check_ranges_are_ordered(requested_ranges: Sequence[TokenRange]) -> None:
+    for previous_range, next_range in pairwise(requested_ranges):
+        if next_range.first <= previous_range.last:
+            raise RepairRequestError(
+                f"token ranges {previous_range} and {next_range} overlap or are not in ascending order"
+            )
+
+
+def _merge_adjacent(ranges: Sequence[ReplicatedRange]) -> list[ReplicatedRange]:
+    merged_ranges: list[ReplicatedRange] = []
+    for local_range in ranges:
+        last = merged_ranges[-1] if merged_ranges else None
+        if (
+            last is not None
+            and last.token_range.last + 1 == local_range.token_range.first
+            and (set(last.replicas), last.is_complete) == (set(local_range.replicas), local_range.is_complete)
+        ):
+            merged_ranges[-1] = replace(
+                last, token_range=TokenRange(last.token_range.first, local_range.token_range.last)
+            )
+        else:
+            merged_ranges.append(local_range)
+    return merged_ranges
+
+
+def _select_peers(
+    keyspace: str, options: RepairOptions, ranges: Sequence[ReplicatedRange], membership: Membership
+) -> set[str]:
+    """Return the other replicas that match the host and data center filters in ``options``."""
+    local_endpoint = membership.local_endpoint
+    other_replicas = {endpoint for local_range in ranges for endpoint in local_range.replicas} - {local_endpoint}
+    aliases = {
+        endpoint: {endpoint, endpoint.rpartition(":")[0].strip("[]")} for endpoint in other_replicas | {local_endpoint}
+    }
+    if unknown_peers := sorted(set(options.peers) - set().union(*aliases.values())):
+        known_names = ", ".join(sorted(other_replicas)) or "none"
+        raise RepairRequestError(
+            f"not a replica of keyspace {keyspace}: {', '.join(unknown_peers)}; the other replicas are: {known_names}"
+        )
+    datacenters = {endpoint: membership.datacenter(endpoint) for endpoint in other_replicas | {local_endpoint}}
+    if unknown_datacenters := sorted(set(options.datacenters) - set(datacenters.values())):
+        known_names = ", ".join(sorted(set(datacenters.values()) - {""})) or "none"
+        raise RepairRequestError(
+            f"no replica of keyspace {keyspace} is in data center {', '.join(unknown_datacenters)}; "
+            f"known data centers: {known_names}"
+        )
+    peers = {
+        endpoint
+        for endpoint in other_replicas
+        if (not options.peers or aliases[endpoint].intersection(options.peers))
+        and (not options.datacenters or datacenters[endpoint] in options.datacenters)
+    }
+    if options.peers and not peers:
+        raise RepairRequestError("the selected hosts include no replica other than this node; add another replica")
+    return peers
+
+
+def describe_ring_change(selection: SelectedRange, keyspace: str, membership: Membership) -> str:
+    """Describe any ring change that affects ``selection``, or return an empty string if there is none."""
+    local_ranges = find_overlapping(membership.ranges(keyspace), selection.token_range)
+    if any(set(local_range.replicas) != set(selection.replicas) for local_range in local_ranges):
+        return "the ring has changed and these tokens now have different replicas; run the repair again"
+    if not is_covered(selection.token_range, local_ranges):
+        return "the ring has changed and this node no longer holds these tokens; run the repair again"
+    return ""

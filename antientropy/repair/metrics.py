@@ -1,0 +1,106 @@
+"""The Prometheus metrics of the repair service and the repair scheduler."""
+
+from __future__ import annotations
+
+from types import MappingProxyType
+from typing import Final
+
+from antientropy.core.modes import RepairMode
+from antientropy.repair.models import RepairState, RepairStatistics
+from peerkit.metrics import Metrics
+
+#: The help text of each metric, keyed by its name with its labels in braces. Counters start at 0 with the process.
+TEXTS: Final = MappingProxyType(
+    {
+        "antientropy_repairs_total{keyspace,state}": "Finished repairs by final state: completed, partial, failed or "
+        "cancelled.",
+        "antientropy_differences_total{keyspace}": "Rows that differed between replicas. Previews are not counted.",
+        "antientropy_rows_moved_total{keyspace}": "Row copies streamed between replicas.",
+        "antientropy_rows_optimal_total{keyspace}": "The minimum number of row copies that had to be streamed.",
+        "antientropy_rows_conflicting_total{keyspace}": "Rows that had the same version but different content.",
+        "antientropy_find_bytes_total{keyspace}": "Bytes sent and received to find differences.",
+        "antientropy_move_bytes_total{keyspace}": "Bytes of keys and values streamed between replicas.",
+        "antientropy_requests_total{keyspace}": "Requests sent to other replicas.",
+        "antientropy_repair_seconds_total{keyspace}": "Total duration of finished repairs, in seconds.",
+        "antientropy_strategies_total{keyspace,strategy}": "Searches for differences, by strategy.",
+        "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",
+        "antientropy_throttle_wait_seconds_total": "Time that repairs spent waiting for the throttle, in seconds.",
+        "antientropy_scrub_rows_read_total{keyspace}": "Rows read and verified by the scrub.",
+        "antientropy_scrub_rows_damaged_total{keyspace}": "Corrupt rows found by the scrub. The next repair restores "
+        "them. Should stay at 0.",
+        "antientropy_scrub_drifts_total{keyspace}": "Times the scrub found that the index did not match the rows. "
+        "Should stay at 0.",
+        "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub could not read. Should stay at 0.",
+        "antientropy_tls_optional": "1 while tls_optional lets callers without a certificate read and write rows, "
+        "otherwise 0.",
+        "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",
+        "antientropy_ranges{keyspace}": "Ranges that this node repairs on a schedule.",
+        "antientropy_ranges_stalled{keyspace}": "Scheduled ranges that have gone unrepaired for longer than the repair "
+        "period allows.",
+        "antientropy_ranges_waiting{keyspace}": "Scheduled ranges that are waiting for a replica that is down.",
+        "antientropy_unrepaired_seconds_max{keyspace}": "The longest time since any scheduled range was last repaired, "
+        "in seconds.",
+        "antientropy_partitions_owned{keyspace}": "Partitions that this node owns. Only sharded nodes have this and "
+        "the following metrics.",
+        "antientropy_partitions_incoming{keyspace}": "Owned partitions that are not complete on this node yet.",
+        "antientropy_partitions_outgoing{keyspace}": "Partitions that this node holds but no longer owns.",
+        "antientropy_partitions_lost{keyspace}": "Partitions of the cluster that have no replica left. Should stay at "
+        "0.",
+        "antientropy_handoff_blocked{keyspace}": "1 while the handoff of this node cannot finish or the cluster has "
+        "not been created, otherwise 0.",
+    }
+)
+
+#: The counter to which ``record_repair`` adds each field of ``RepairStatistics``.
+_COUNTERS_BY_FIELD: Final = {
+    "rows_differing": "antientropy_differences_total",
+    "rows_moved": "antientropy_rows_moved_total",
+    "rows_optimal": "antientropy_rows_optimal_total",
+    "rows_conflicting": "antientropy_rows_conflicting_total",
+    "find_bytes": "antientropy_find_bytes_total",
+    "move_bytes": "antientropy_move_bytes_total",
+    "requests": "antientropy_requests_total",
+    "elapsed_seconds": "antientropy_repair_seconds_total",
+}
+
+
+class RepairMetrics(Metrics):
+    """The counters and gauges of one repair service.
+
+    A service creates its own instance, :attr:`RepairService.metrics`. To export it, register it as a collector with
+    ``prometheus_client.REGISTRY.register``.
+
+    Example:
+        >>> from antientropy import RepairMetrics, RepairState, RepairStatistics
+        >>> metrics = RepairMetrics()
+        >>> metrics.record_repair("orders", RepairState.COMPLETED, RepairStatistics(rows_moved=3))
+        >>> metrics.value("antientropy_rows_moved_total", keyspace="orders")
+        3
+    """
+
+    def __init__(self) -> None:
+        super().__init__(TEXTS)
+
+    def record_repair(
+        self, keyspace: str, state: RepairState, statistics: RepairStatistics, mode: RepairMode = RepairMode.REPAIR
+    ) -> None:
+        """Add the statistics of a finished repair to the counters. Call this once per repair.
+
+        Args:
+            keyspace: The keyspace that was repaired.
+            state: The final state of the repair.
+            statistics: The counters of the repair.
+            mode: The mode of the repair. The differences that a preview finds are not counted, because the repair that
+                follows would count them again.
+
+        Raises:
+            ValueError: ``state`` is not a final state.
+        """
+        if not state.is_final:
+            raise ValueError(f"cannot record a repair in state {state.value}: expected a final state")
+        self.increment("antientropy_repairs_total", keyspace=keyspace, state=state.value)
+        for field, name in _COUNTERS_BY_FIELD.items():
+            if field != "rows_differing" or mode is not RepairMode.PREVIEW:
+                self.increment(name, getattr(statistics, field), keyspace=keyspace)
+        for strategy, count in statistics.strategies.items():
+            self.increment("antientropy_strategies_total", count, keyspace=keyspace, strategy=strategy)

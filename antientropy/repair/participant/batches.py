@@ -1,0 +1,119 @@
+"""Handles Validate and Confirm requests, which start and finish a repair for many ranges at once.
+
+They implement steps 1, 5 and 6 of :mod:`antientropy.core.tombstones`. Neither opens a session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import grpc
+import numpy as np
+
+from antientropy.core import hashing, tombstones
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import TokenRange
+from antientropy.repair.membership import ReplicatedRange, find_overlapping, is_covered
+from antientropy.repair.participant.sessions import SessionRegistry
+from antientropy.repair.participant.validation import wait_briefly_for_index
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.transport import CallError
+from antientropy.v1 import repair_pb2 as pb
+
+_Response = pb.ValidateResponse
+
+
+async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb.ValidateResponse:
+    """Join a repair for the ranges on whose replicas both sides agree, and report which of them are equal."""
+    keyspace, ranges = _resolve_keyspace(registry, request.keyspace), codec.read_ranges(request.ranges)
+    coordinator, as_of = codec.check_endpoint(request.coordinator), codec.decode_version(request.repaired_version)
+    entries = dict(zip(ranges, request.ranges, strict=True))
+    remote_roots = {part: codec.decode_root(entry.root_digest, entry.row_count) for part, entry in entries.items()}
+    remote_watermarks = tombstones.merge_versions(
+        *(codec.decode_purge_watermarks(entry.purge_watermarks, part) for part, entry in entries.items())
+    )
+    registry.check_not_in_future(max(as_of, int(remote_watermarks.max())))
+
+    local_ranges = registry.membership.ranges(keyspace)
+    objections = {
+        part: objection
+        for part, entry in entries.items()
+        if (objection := _find_objection(part, entry.replicas_hash, coordinator, local_ranges)) is not None
+    }
+    agreed_ranges = [part for part in ranges if part not in objections]
+    joined_ranges = [part for part in agreed_ranges if entries[part].replicas_hash]
+    watermarks = await registry.run_in_thread(registry.watermarks[keyspace].join, request.repair, joined_ranges, as_of)
+    purge_watermarks = (
+        codec.NO_PURGE_WATERMARKS
+        if request.forced
+        else tombstones.merge_versions(remote_watermarks, watermarks.purge_watermarks)
+    )
+    local_roots = await _compute_roots(registry, keyspace, agreed_ranges, purge_watermarks, request.hash_scheme)
+
+    response = _Response()
+    for part, entry in entries.items():
+        if part in objections:
+            response.ranges.add(outcome=objections[part])
+            continue
+        # An open session may still deliver an old row, so a range that has one cannot be confirmed without a lease.
+        is_equal = local_roots.get(part) == remote_roots[part] and not registry.is_leased(keyspace, part)
+        encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, part)
+        repaired_version = int(np.min(watermarks.repaired[tombstones.overlapping_buckets(part)]))
+        response.ranges.add(
+            outcome=_Response.OUTCOME_EQUAL if is_equal else _Response.OUTCOME_UNEQUAL,
+            repaired_version=codec.encode_version(repaired_version if entry.replicas_hash else 0),
+            purge_watermarks=b"" if encoded_watermarks == entry.purge_watermarks else encoded_watermarks,
+        )
+    return response
+
+
+def _find_objection(
+    token_range: TokenRange, replicas_hash: int, coordinator: str, local_ranges: Sequence[ReplicatedRange]
+) -> pb.ValidateResponse.Outcome.ValueType | None:
+    """Return the reason why this node does not participate in the repair of a range, or None if it does."""
+    overlapping_ranges = find_overlapping(local_ranges, token_range)
+    if not is_covered(token_range, overlapping_ranges):
+        return _Response.OUTCOME_NOT_HELD
+    for local_range in overlapping_ranges:
+        if coordinator not in local_range.replicas or replicas_hash not in (
+            0,
+            codec.hash_replicas(local_range.replicas),
+        ):
+            return _Response.OUTCOME_DISPUTED
+    return None
+
+
+async def _compute_roots(
+    registry: SessionRegistry,
+    keyspace: str,
+    ranges: Sequence[TokenRange],
+    purge_watermarks: tombstones.Versions,
+    hash_scheme: int,
+) -> dict[TokenRange, Root]:
+    """Return the root of each range, or nothing if a session must first wait for an index with ``hash_scheme``."""
+    replica = registry.replicas[keyspace]
+    if not (replica.is_ready or await wait_briefly_for_index(replica)):
+        return {}
+    epoch, roots = await registry.run_in_thread(replica.roots, ranges, purge_watermarks)
+    is_comparable = hash_scheme == codec.encode_hash_scheme(hashing.HASH_VERSION, epoch)
+    return dict(zip(ranges, roots, strict=True)) if is_comparable else {}
+
+
+async def confirm(registry: SessionRegistry, request: pb.ConfirmRequest) -> pb.ConfirmResponse:
+    """Durably record that ranges were repaired with all of their replicas."""
+    keyspace = _resolve_keyspace(registry, request.keyspace)
+    confirmations = [
+        tombstones.Confirmation(
+            part, codec.decode_version(entry.purge_version), codec.decode_purge_watermarks(entry.purge_watermarks, part)
+        )
+        for part, entry in zip(codec.read_ranges(request.ranges), request.ranges, strict=True)
+    ]
+    local_ranges = [local_range.token_range for local_range in registry.membership.ranges(keyspace)]
+    await registry.run_in_thread(registry.watermarks[keyspace].confirm, request.repair, confirmations, local_ranges)
+    return pb.ConfirmResponse()
+
+
+def _resolve_keyspace(registry: SessionRegistry, keyspace: str) -> str:
+    if codec.check_keyspace(keyspace) not in registry.replicas:
+        raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+    return keyspace

@@ -1,0 +1,397 @@
+"""The participant's side of a repair: handles the requests that peers send to this node's replicas.
+
+===========  =====================================================  =========================================
+Request      Purpose                                                Handler
+===========  =====================================================  =========================================
+Validate     compare the roots of all ranges of a repair            :mod:`antientropy.repair.participant.batches`
+Confirm      record that ranges were repaired                       :mod:`antientropy.repair.participant.batches`
+Compare      check whether the roots of a range are equal           :mod:`antientropy.repair.participant.validation`
+Locate       get sketch symbols, tree hashes or row digests         :class:`RowHandlers`
+Measure      count rows for a preview                               :class:`RowHandlers`
+Fetch, Push  stream rows from or to this node                       :class:`RowHandlers`
+Send         stream rows to a third replica                         :class:`RowHandlers`
+===========  =====================================================  =========================================
+
+Store operations run in worker threads. Any request may be duplicated or delayed. A message is validated in full before
+any part of it is applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
+from contextlib import aclosing, contextmanager
+from functools import partial
+from random import Random
+from typing import Final
+
+import grpc
+from google.protobuf.message import Message
+
+from antientropy.config import RepairConfig
+from antientropy.core.diff import locator
+from antientropy.core.diff.messages import LocateRequest
+from antientropy.core.rows import Row, RowSums
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
+from antientropy.limits import TOKENS_PER_REQUEST_MAX
+from antientropy.repair.history import RepairedRange, build_history_response
+from antientropy.repair.membership import Membership
+from antientropy.repair.models import RepairStatistics
+from antientropy.repair.participant import batches
+from antientropy.repair.participant.sessions import (
+    Lease,
+    LeaseTable,
+    ParticipantSession,
+    SessionRegistry,
+    make_session_lost_error,
+    make_shutdown_error,
+)
+from antientropy.repair.participant.validation import Validator
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.client import PeerClient, ThrottleFunction, no_throttle
+from antientropy.repair.rpc.transport import CallError, PeerTransport
+from antientropy.replica.indexed import Replica, ReplicaSnapshot
+from antientropy.replica.row_io import apply_rows, read_rows
+from antientropy.replica.watermarks import WatermarkStore
+from antientropy.v1 import repair_pb2 as pb
+from peerkit.logs import LogLimiter, get_logger
+
+#: The interval between progress reports during a Send. They also show the coordinator that this node is alive.
+_PROGRESS_INTERVAL_SECONDS: Final = 1.0
+
+
+class RowHandlers:
+    """Handles Locate, Fetch, Measure, Push and Send requests.
+
+    Only Locate uses the session's snapshot. The first request that streams rows shows that the search is over, and
+    releases it.
+    """
+
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
+
+    async def locate(self, request: pb.LocateRequest) -> pb.LocateResponse:
+        """Handle one step of the search for differences, using the session's snapshot."""
+        session = self._registry.get(request.session)
+        body = await self._registry.run_in_thread(_handle_locate, request.body, session.get_snapshot())
+        # Defer these bytes until rows are streamed, because waiting for the throttle now could exceed the deadline.
+        session.deferred_bytes += len(request.body) + len(body)
+        return pb.LocateResponse(body=body)
+
+    async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
+        """Yield the current rows at the requested tokens, followed by a report of those that cannot be sent."""
+        session = self._registry.get(request.session)
+        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        await self._registry.close_snapshot(session)
+        chunks = codec.encode_rows(self._read_rows(session, tokens, skipped))
+        while (chunk := await self._registry.run_in_thread(next, chunks, None)) is not None:
+            await self._wait_for_throttle(session, chunk.message.ByteSize())
+            yield chunk.message
+        if skipped.tokens:
+            yield pb.RowColumns(skipped=codec.encode_skipped(skipped))
+
+    async def measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
+        """Return the count and size of the current rows at the requested tokens."""
+        session = self._registry.get(request.session)
+        tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
+        sums = await self._registry.run_in_thread(RowSums.from_rows, self._read_rows(session, tokens, skipped))
+        return codec.encode_sums(sums, skipped)
+
+    def _read_rows(self, session: ParticipantSession, tokens: list[int], skipped: SkippedRows) -> Iterator[Row]:
+        """Return a lazy iterator over the rows at ``tokens``. Consume it in worker threads."""
+        store = self._registry.replicas[session.keyspace].store
+        return read_rows(store, tokens, skipped, session.purge_watermarks, self._registry.config.row_bytes_max)
+
+    async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
+        """Apply a stream of rows to the store.
+
+        Each chunk is validated in full, and its rows are applied if they supersede the stored ones. The write is
+        durable before the next chunk is read. A duplicate chunk has no effect.
+
+        Returns:
+            The numbers of rows received and applied, and the rows that could not be stored.
+
+        Raises:
+            PeerMessageError: A chunk is invalid, or the stream names more than one session or has too many bad rows.
+            TypeError: The transport delivered a message of the wrong type.
+        """
+        session: ParticipantSession | None = None
+        rows_received = rows_applied = 0
+        skipped = SkippedRows()
+        async for request in requests:
+            if not isinstance(request, pb.PushRequest):
+                raise TypeError(f"expected a PushRequest from the transport, got {type(request).__name__}")
+            if request.session and session is not None and request.session != session.session_id:
+                raise PeerMessageError(
+                    f"the row stream switched from session {session.session_id:016x} to session {request.session:016x}"
+                )
+            session = self._registry.get(request.session if session is None else session.session_id)
+            rows = await self._registry.run_in_thread(codec.decode_rows, request.rows, session.token_range)
+            await self._registry.close_snapshot(session)
+            await self._wait_for_throttle(session, request.ByteSize())
+            store, row_bytes_max = self._registry.replicas[session.keyspace].store, self._registry.config.row_bytes_max
+            rows_applied += await self._registry.run_in_thread(apply_rows, store, rows, skipped, row_bytes_max)
+            rows_received += len(rows)
+            if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
+                raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")
+        return pb.PushResponse(
+            rows_received=rows_received, rows_applied=rows_applied, skipped=codec.encode_skipped(skipped)
+        )
+
+    async def _wait_for_throttle(self, session: ParticipantSession, size_bytes: int) -> None:
+        """Wait for the throttle to admit ``size_bytes`` plus the session's deferred bytes.
+
+        Raises:
+            CallError: The session was closed during the wait.
+        """  # noqa: DOC501 - the error factory returns a CallError
+        deferred_bytes, session.deferred_bytes = session.deferred_bytes, 0
+        await self._registry.throttle(deferred_bytes + size_bytes)
+        if session.is_closed:
+            raise make_session_lost_error()
+
+    async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:
+        """Stream the current rows to another replica, yielding progress reports and finally the result."""
+        session = self._registry.get(request.session)
+        tokens = codec.decode_tokens(request.tokens, session.token_range).tolist()
+        target = codec.check_endpoint(request.target)
+        local_endpoint = self._registry.membership.local_endpoint
+        if target == local_endpoint or not self._registry.holds_range(session.keyspace, session.token_range, target):
+            raise PeerMessageError(
+                f"invalid target {target}: it is not another replica of {session.token_range} in {session.keyspace}"
+            )
+        await self._registry.close_snapshot(session)
+        unsent, statistics, sent_counts = SkippedRows(), RepairStatistics(), [0]
+        client = PeerClient(
+            target,
+            self._registry.transport.connect(target),
+            keyspace=session.keyspace,
+            token_range=session.token_range,
+            session=session.session_id,
+            owner=session.owner,
+            config=self._registry.config,
+            statistics=statistics,
+            random=self._registry.random,
+            is_alive=lambda: self._registry.membership.is_alive(target) and not session.is_closed,
+            throttle=self._registry.throttle,
+            executor=self._registry.executor,
+        )
+        client.join_session()
+        push_task = asyncio.create_task(
+            client.push(partial(self._read_rows, session, tokens, unsent), sent_counts.append), name="repair send"
+        )
+        try:
+            interval_seconds = min(_PROGRESS_INTERVAL_SECONDS, self._registry.config.rpc_timeout_seconds / 4)
+            while not (await asyncio.wait({push_task}, timeout=interval_seconds))[0]:
+                if session.is_closed:
+                    raise make_session_lost_error()
+                yield pb.SendResponse(rows_sent=sent_counts[-1])
+            try:
+                result = push_task.result()
+                response = pb.SendResponse(
+                    rows_sent=result.rows_sent,
+                    rows_applied=result.rows_applied,
+                    unsent=codec.encode_skipped(unsent),
+                    unstored=codec.encode_skipped(result.unstored),
+                )
+            except PeerError as error:
+                response = pb.SendResponse(target_failure=error.detail)
+            response.row_bytes, response.other_bytes = statistics.move_bytes, statistics.find_bytes
+            yield response
+        finally:
+            push_task.cancel()
+            await asyncio.gather(push_task, return_exceptions=True)
+
+
+def _handle_locate(body: bytes, snapshot: ReplicaSnapshot) -> bytes:
+    """Decode a Locate request and return the encoded response. This runs in a worker thread."""
+    request = LocateRequest.decode(body)
+    return locator.handle_request(request, snapshot).encode(request)
+
+
+logger = get_logger(__name__)
+
+
+class PeerService:
+    """The :class:`~antientropy.repair.rpc.transport.PeerHandler` that serves the replicas of a node to its peers.
+
+    Register it with a transport, call :meth:`close_expired_sessions` periodically, and call :meth:`stop` on shutdown.
+
+    Args:
+        replicas: The local replicas, by keyspace.
+        membership: The source of replica placement and liveness information.
+        config: The timeouts and limits.
+        transport: The transport for streaming rows directly to a third replica.
+        executor: The executor for all store operations.
+        random: The source of jitter for retries.
+        throttle: A function that waits until a message of the given size may be sent or stored.
+        clock: A function that returns the current time in seconds since the epoch.
+        get_repaired_ranges: A function that returns the ranges of a keyspace that this node has repaired with all of
+            their replicas.
+    """
+
+    def __init__(
+        self,
+        replicas: Mapping[str, Replica],
+        membership: Membership,
+        config: RepairConfig,
+        *,
+        transport: PeerTransport,
+        executor: Executor,
+        random: Random,
+        throttle: ThrottleFunction = no_throttle,
+        clock: Callable[[], float] = time.time,
+        get_repaired_ranges: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
+    ) -> None:
+        self._get_repaired_ranges = get_repaired_ranges
+        self.watermarks: Final = {name: WatermarkStore(replica.store) for name, replica in replicas.items()}
+        """The tombstone watermarks of each replica, by keyspace. This node's coordinator uses them too."""
+        self._registry = SessionRegistry(
+            replicas=replicas,
+            watermarks=self.watermarks,
+            membership=membership,
+            config=config,
+            transport=transport,
+            executor=executor,
+            random=random,
+            throttle=throttle,
+            clock=clock,
+            leases=LeaseTable(config.lease_seconds),
+        )
+        self._validator = Validator(self._registry)
+        self._row_handlers = RowHandlers(self._registry)
+        self._log_limiter = LogLimiter()
+        self.exchange_roster: Callable[[pb.ExchangeRosterRequest], Awaitable[Message]] | None = None
+        """The handler for ExchangeRoster requests, which only the members of a sharded cluster have."""
+
+    @property
+    def session_count(self) -> int:
+        """The number of sessions that are open on this node."""
+        return len(self._registry.sessions)
+
+    @property
+    def snapshot_count(self) -> int:
+        """The number of snapshots that are held open for coordinators."""
+        return self._registry.snapshot_count
+
+    # --- leases for sessions that this node coordinates ---
+
+    def acquire_lease(self, keyspace: str, token_range: TokenRange, session_id: int) -> Lease | None:
+        """Acquire or renew the coordinator's lease on a range. Return the conflicting lease, or None on success."""
+        now, owner = asyncio.get_running_loop().time(), self._registry.membership.local_endpoint
+        return self._registry.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=now)
+
+    def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
+        """Return whether a session, coordinated by any node, is working on a part of ``token_range``."""
+        return self._registry.is_leased(keyspace, token_range)
+
+    def renew_lease(self, session_id: int) -> bool:
+        """Renew the coordinator's lease. Return False if it has expired or was taken over."""
+        return self._registry.leases.renew(session_id, asyncio.get_running_loop().time())
+
+    def release_lease(self, session_id: int) -> None:
+        """Release the coordinator's lease."""
+        self._registry.leases.release(session_id)
+
+    # --- lifecycle ---
+
+    async def close_expired_sessions(self) -> None:
+        """Close the sessions whose lease has expired. Call this several times per ``lease_seconds``."""
+        await self._registry.close_expired()
+
+    async def stop(self) -> None:
+        """Close all sessions and reject further calls. This is idempotent."""
+        self._registry.is_stopped = True
+        for session in list(self._registry.sessions.values()):
+            await self._registry.close(session)
+
+    # --- request dispatch ---
+
+    async def unary(self, method: str, request: Message, caller: str) -> Message:
+        """Dispatch a unary request to its handler and return the response."""
+        closed_sessions = () if self._registry.is_stopped else self._registry.closed_sessions
+        if isinstance(request, pb.HeartbeatRequest) and request.session in closed_sessions:
+            # A heartbeat often crosses the request that closes its session, which is not worth a warning.
+            self._registry.get(request.session)
+        with self._translate_errors(caller):
+            match request:
+                case pb.ValidateRequest():
+                    return await batches.validate(self._registry, request)
+                case pb.ConfirmRequest():
+                    return await batches.confirm(self._registry, request)
+                case pb.ExchangeRosterRequest() if self.exchange_roster is not None:
+                    return await self.exchange_roster(request)
+                case pb.CompareRequest():
+                    return await self._validator.compare(request)
+                case pb.LocateRequest():
+                    return await self._row_handlers.locate(request)
+                case pb.MeasureRequest():
+                    return await self._row_handlers.measure(request)
+                case pb.RecallRequest():
+                    return build_history_response(self._get_repaired_ranges(request.keyspace))
+                case pb.HeartbeatRequest():
+                    self._registry.get(request.session)
+                    return pb.HeartbeatResponse()
+                case pb.CloseRequest():
+                    session = self._registry.find(request.session)
+                    if session is not None:
+                        await self._registry.close(session)
+                    return pb.CloseResponse()
+            raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
+
+    async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
+        """Dispatch a Fetch or Send request to its handler and yield the responses."""
+        with self._translate_errors(caller):
+            stream: AsyncGenerator[Message, None]
+            match request:
+                case pb.FetchRequest():
+                    stream = self._row_handlers.fetch(request)
+                case pb.SendRequest():
+                    stream = self._row_handlers.send(request)
+                case _:
+                    raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
+            async with aclosing(stream):
+                async for response in stream:
+                    yield response
+
+    async def request_stream(self, method: str, requests: AsyncIterator[Message], caller: str) -> Message:
+        """Dispatch a stream of Push requests to its handler and return the response."""
+        with self._translate_errors(caller):
+            if method != "Push":
+                raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
+            return await self._row_handlers.push(requests)
+
+    @contextmanager
+    def _translate_errors(self, caller: str) -> Iterator[None]:
+        """Log the errors of a handler and translate them into gRPC statuses. Reject all calls after shutdown."""
+        try:
+            if self._registry.is_stopped:
+                raise make_shutdown_error()
+            yield
+        except CallError as error:
+            self._log_rejection(caller, error)
+            raise
+        except PeerMessageError as error:
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.INVALID_ARGUMENT, str(error))) from error
+        except StoreClosedError as error:
+            raise self._log_rejection(caller, make_session_lost_error()) from error
+        except StoreFullError as error:
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))) from error
+        except StoreError as error:
+            raise self._log_rejection(caller, CallError(grpc.StatusCode.FAILED_PRECONDITION, str(error))) from error
+
+    def _log_rejection(self, caller: str, error: CallError) -> CallError:
+        # A faulty peer repeats its error with varying names and numbers, so rate-limit by status and not by message.
+        suppressed_count = self._log_limiter.acquire((caller.rpartition(":")[0] or caller, error.code))
+        if suppressed_count is not None:
+            logger.warning(
+                "rejected a repair call from %s: %s: %s (suppressed=%d)",
+                caller,
+                error.code.name,
+                error.detail,
+                suppressed_count,
+            )
+        return error

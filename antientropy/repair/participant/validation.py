@@ -1,0 +1,331 @@
+"""Handles Compare requests, which compare root hashes and also open, renew and close sessions.
+
+A request is processed in this order: acquire the lease, compare the roots, and open a snapshot only if they differ. If
+the replicas are in sync, nothing stays open and no rows are read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from functools import partial
+from typing import Final
+
+import grpc
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core import hashing, tombstones
+from antientropy.core.merkle import Root
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import PeerMessageError, StaleReplicaError
+from antientropy.limits import OPEN_SESSIONS_MAX
+from antientropy.repair.participant.sessions import (
+    Lease,
+    ParticipantSession,
+    SessionRegistry,
+    make_late_request_error,
+    make_session_lost_error,
+)
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.transport import CallError
+from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
+from antientropy.replica.watermarks import check_not_stale
+from antientropy.v1 import repair_pb2 as pb
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: How long a comparison waits for an index build. It is enough for a small index and well within the RPC deadline.
+_INDEX_WAIT_SECONDS: Final = 1.0
+
+
+class _RequestRejected(Exception):  # noqa: N818 - this becomes a normal response, not an error status
+    """Raised to abort a comparison. It carries the rejection to send in the response."""
+
+    def __init__(self, kind: pb.Rejection.Kind.ValueType, detail: str, holder: str = "") -> None:
+        self.rejection: Final = pb.Rejection(kind=kind, detail=detail, holder=holder)
+        super().__init__(detail)
+
+
+async def wait_briefly_for_index(replica: Replica) -> bool:
+    """Start building the index of ``replica`` if necessary, and wait up to a second for it.
+
+    Returns:
+        True if the index is ready.
+
+    Raises:
+        StoreError: The rows cannot be read. The next call retries the build.
+    """
+    index_build = asyncio.wrap_future(replica.open_in_background())
+    try:
+        if not (await asyncio.wait({index_build}, timeout=_INDEX_WAIT_SECONDS))[0]:
+            return False
+        index_build.result()
+    finally:
+        index_build.cancel()
+    return True
+
+
+class Validator:
+    """Handles Compare requests."""
+
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
+        self._pending_snapshot_count = 0
+        self._rebuilds: dict[Replica, Future[None]] = {}
+
+    async def compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
+        """Compare the coordinator's root with the local one, and open, renew or close the session accordingly."""
+        replica = self._registry.replicas.get(request.keyspace)
+        try:
+            if replica is not None and not replica.is_ready:
+                await self._wait_for_index(replica, request.keyspace)
+            return await self._compare(request)
+        except _RequestRejected as error:
+            return pb.CompareResponse(rejection=error.rejection)
+
+    async def _wait_for_index(self, replica: Replica, keyspace: str) -> None:
+        """Wait briefly for the replica's index, and reject the request if it is still being built.
+
+        Building the index of a large store takes minutes, so neither side waits for it within one call.
+
+        Raises:
+            StoreError: The rows cannot be read. The next request retries the build.
+            _RequestRejected: The index is not ready yet.
+        """
+        if await wait_briefly_for_index(replica):
+            return
+        raise _RequestRejected(
+            pb.Rejection.KIND_NOT_READY,
+            f"{self._registry.membership.local_endpoint} is building its index for {keyspace}, "
+            f"{int(replica.build_progress * 100)}% done; retry when it is ready",
+        )
+
+    async def _compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
+        if not request.session:
+            if request.open != pb.CompareRequest.OPEN_NONE:
+                raise PeerMessageError("cannot open a session without a session ID")
+            keyspace, token_range = self._resolve_range(request)
+            purge_watermarks = await self._registry.run_in_thread(
+                self._merge_purge_watermarks, keyspace, token_range, request
+            )
+            replica = self._registry.replicas[keyspace]
+            return await self._compare_roots(replica, token_range, request, purge_watermarks, request.hash_scheme)
+        open_session = self._registry.find(request.session)
+        if open_session is None and request.session in self._registry.closed_sessions:
+            closed_session = self._registry.closed_sessions[request.session]
+            if request.sequence <= closed_session.last_sequence:
+                return _replay_response(request, closed_session)
+        session = await self._open_session(request) if open_session is None else open_session
+        if request.keyspace and (request.keyspace, codec.read_range(request)) != (
+            session.keyspace,
+            session.token_range,
+        ):
+            raise PeerMessageError(f"session {session.session_id:016x} belongs to a different keyspace or range")
+        async with session.compare_lock:
+            if request.sequence <= session.last_sequence:
+                return _replay_response(request, session)
+            if session.is_closed:
+                # This is a retry, and the session closed when the original call was abandoned. Treat it as a new call.
+                return await self._compare(request)
+            keep_open = open_session is not None  # If an error occurs, only a session that was already open stays open.
+            try:
+                response = await self._compare_in_session(session, request)
+                session.last_sequence, session.last_response = request.sequence, response
+                keep_open = _should_keep_open(request, response)
+            except _RequestRejected:
+                keep_open = False
+                raise
+            else:
+                return response
+            finally:
+                if not keep_open:
+                    await self._registry.close(session)
+
+    async def _open_session(self, request: pb.CompareRequest) -> ParticipantSession:
+        """Open a session for a request, which must include the keyspace, the range and the owner."""
+        if not request.keyspace:
+            raise make_session_lost_error()
+        keyspace, token_range = self._resolve_range(request)
+        owner = codec.check_endpoint(request.owner)
+        self._check_ring(keyspace, token_range, owner)
+        if len(self._registry.sessions) >= OPEN_SESSIONS_MAX:
+            raise _RequestRejected(
+                pb.Rejection.KIND_BUSY,
+                f"too many open repair sessions (the limit is {OPEN_SESSIONS_MAX}); retry later",
+            )
+        session = self._registry.open(keyspace, token_range, owner, request.session)
+        await self._registry.close_expired()
+        if isinstance(session, Lease):
+            raise _RequestRejected(
+                pb.Rejection.KIND_LEASED,
+                f"{token_range} of {keyspace} is being repaired by {session.owner} (session {session.session:016x})",
+                session.owner,
+            )
+        return session
+
+    def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
+        """Return the keyspace and token range of a request, after checking that this node replicates them."""
+        keyspace, token_range = codec.check_keyspace(request.keyspace), codec.read_range(request)
+        if keyspace not in self._registry.replicas:
+            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+        self._check_ring(keyspace, token_range)
+        return keyspace, token_range
+
+    def _check_ring(self, keyspace: str, token_range: TokenRange, coordinator: str = "") -> None:
+        """Reject the request unless this node holds ``token_range``, and so does ``coordinator`` if it is given."""
+        registry = self._registry
+        if not registry.holds_range(keyspace, token_range):
+            detail = f"{registry.membership.local_endpoint} does not hold these tokens of {keyspace}"
+        elif coordinator and not registry.holds_range(keyspace, token_range, coordinator):
+            detail = f"{registry.membership.local_endpoint} does not know {coordinator} as a replica of these tokens"
+        else:
+            return
+        detail += ": the ring has changed; run the repair again when the ring is stable"
+        raise _RequestRejected(pb.Rejection.KIND_NOT_A_REPLICA, detail)
+
+    async def _compare_in_session(self, session: ParticipantSession, request: pb.CompareRequest) -> pb.CompareResponse:
+        """Compare the roots, and open a new snapshot for the session if they differ."""
+        registry, keyspace, token_range = self._registry, session.keyspace, session.token_range
+        self._check_ring(keyspace, token_range, session.owner)
+        remote_root = self._validate_request(session, request)
+        await registry.close_snapshot(session)
+        session.hash_scheme = request.hash_scheme or session.hash_scheme
+        purge_watermarks = await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request)
+        session.purge_watermarks = purge_watermarks
+        replica = registry.replicas[keyspace]
+        response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
+        if not _should_keep_open(request, response):
+            return response
+        if response.equal:
+            # The session stays open to receive rows, which a new store must be able to tell from those that it had.
+            await self._check_not_stale(session, request, purge_watermarks)
+            return response
+        snapshot = await self._open_snapshot(session, replica, purge_watermarks)
+        # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
+        has_purged_tombstones = not np.array_equal(
+            await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request), purge_watermarks
+        )
+        if (
+            has_purged_tombstones
+            or snapshot.root == remote_root
+            or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
+        ):
+            # The replica has changed since the roots were compared, so start over.
+            return await self._compare_in_session(session, request)
+        await self._check_not_stale(session, request, purge_watermarks)
+        response.row_count_delta = snapshot.root.count - request.row_count
+        return response
+
+    async def _check_not_stale(
+        self, session: ParticipantSession, request: pb.CompareRequest, purge_watermarks: NDArray[np.uint64]
+    ) -> None:
+        if request.forced:
+            return
+        registry = self._registry
+        try:
+            await registry.run_in_thread(
+                check_not_stale,
+                registry.watermarks[session.keyspace],
+                session.token_range,
+                purge_watermarks,
+                registry.membership.local_endpoint,
+                registry.config,
+            )
+        except StaleReplicaError as error:
+            raise _RequestRejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
+
+    def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
+        """Validate all fields of a request before any state changes, and return the coordinator's root."""
+        purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
+        self._registry.check_not_in_future(int(purge_watermarks.max()))
+        return codec.decode_root(request.root_digest, request.row_count)
+
+    def _merge_purge_watermarks(
+        self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest
+    ) -> NDArray[np.uint64]:
+        """Return the element-wise maximum of the local purge watermarks and the coordinator's."""
+        if request.forced:
+            return codec.NO_PURGE_WATERMARKS
+        remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, token_range)
+        local_watermarks = self._registry.watermarks[keyspace].read().purge_watermarks
+        return tombstones.merge_versions(
+            remote_watermarks, np.where(tombstones.overlapping_buckets(token_range), local_watermarks, np.uint64(0))
+        )
+
+    async def _compare_roots(
+        self,
+        replica: Replica,
+        token_range: TokenRange,
+        request: pb.CompareRequest,
+        purge_watermarks: NDArray[np.uint64],
+        hash_scheme: int,
+    ) -> pb.CompareResponse:
+        remote_root = codec.decode_root(request.root_digest, request.row_count)
+        hash_version, epoch = codec.decode_hash_scheme(hash_scheme)
+        if hash_version != hashing.HASH_VERSION:
+            raise _RequestRejected(
+                pb.Rejection.KIND_HASH_VERSION,
+                f"hash version {hash_version} is not supported by {self._registry.membership.local_endpoint}, "
+                f"which uses version {hashing.HASH_VERSION}; run the same release on all replicas",
+            )
+        local_root = await self._registry.run_in_thread(replica.root, token_range, purge_watermarks)
+        local_epoch = replica.epoch
+        if epoch != local_epoch:
+            self._adopt_epoch(replica, epoch, local_epoch)
+            # Report the old epoch even if a small index has already been rebuilt, because nothing was compared.
+            return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, local_epoch))
+        are_roots_equal = local_root == remote_root
+        response = pb.CompareResponse(
+            equal=are_roots_equal, row_count_delta=0 if are_roots_equal else local_root.count - remote_root.count
+        )
+        # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
+        encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, token_range)
+        if encoded_watermarks != request.purge_watermarks:
+            response.purge_watermarks = encoded_watermarks
+        return response
+
+    def _adopt_epoch(self, replica: Replica, epoch: int, local_epoch: int) -> None:
+        """Start rebuilding the index if the peer's hash epoch is newer. The peer will retry its comparison."""
+        previous_rebuild = self._rebuilds.get(replica)
+        if hashing.is_newer_epoch(epoch, local_epoch) and (previous_rebuild is None or previous_rebuild.done()):
+            logger.info("rebuilding the index for hash epoch %d to match a peer (was %d)", epoch, local_epoch)
+            self._rebuilds[replica] = replica.rebuild(epoch)
+
+    async def _open_snapshot(
+        self, session: ParticipantSession, replica: Replica, purge_watermarks: NDArray[np.uint64]
+    ) -> ReplicaSnapshot:
+        registry = self._registry
+        if registry.snapshot_count + self._pending_snapshot_count >= registry.config.sessions_max:
+            raise _RequestRejected(
+                pb.Rejection.KIND_BUSY,
+                f"{registry.config.sessions_max} repair sessions are already open on "
+                f"{registry.membership.local_endpoint}; retry when one has finished",
+            )
+        self._pending_snapshot_count += 1
+        try:
+            snapshot = await open_in_thread(
+                registry.executor, partial(replica.snapshot, session.token_range, purge_watermarks)
+            )
+        finally:
+            self._pending_snapshot_count -= 1
+        if session.is_closed or registry.is_stopped:
+            await close_in_thread(registry.executor, snapshot.close)
+            raise make_session_lost_error()
+        session.snapshot = snapshot
+        return snapshot
+
+
+def _replay_response(request: pb.CompareRequest, session: ParticipantSession) -> pb.CompareResponse:
+    """Return the cached response for a duplicate request, or raise an error for an outdated one."""
+    if request.sequence < session.last_sequence or session.last_response is None:
+        raise make_late_request_error()
+    return session.last_response
+
+
+def _should_keep_open(request: pb.CompareRequest, response: pb.CompareResponse) -> bool:
+    """Return whether the session stays open after this response."""
+    if response.hash_scheme or request.open == pb.CompareRequest.OPEN_NONE:
+        return False
+    return request.open == pb.CompareRequest.OPEN_ALWAYS or not response.equal

@@ -1,0 +1,603 @@
+"""The client side of the peer protocol: typed calls to one replica, with deadlines, retries, validation and accounting.
+
+Every request is idempotent, because the participant gives a duplicate the same response as the original. A call that is
+interrupted or times out is therefore retried a limited number of times, with exponential backoff and jitter. Only half
+of each delay is random, so there is always a minimum delay. Every failure of a peer is raised as
+:class:`~antientropy.errors.PeerError`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import Executor
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass
+from random import Random
+from typing import Final, TypeVar
+
+import grpc
+import numpy as np
+from google.protobuf.message import Message
+from numpy.typing import NDArray
+
+from antientropy.config import RepairConfig
+from antientropy.core.diff.messages import LocateReply, LocateRequest
+from antientropy.core.hashing import HASH_VERSION
+from antientropy.core.merkle import Root
+from antientropy.core.rows import Row, RowSums
+from antientropy.core.skipped_rows import SkippedRows
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import PeerError, PeerMessageError, SessionLostError
+from antientropy.repair.models import RepairStatistics
+from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.codec import CallTrace, CompareResult, OpenSession, Rejection, TransferResult
+from antientropy.repair.rpc.transport import CallError, PeerConnection
+from antientropy.replica.indexed import in_thread
+from antientropy.v1 import repair_pb2 as pb
+
+Response = TypeVar("Response", bound=Message)
+Result = TypeVar("Result")
+
+#: A function that waits until a message of the given size may be sent or stored. See ``Throttle.acquire``.
+ThrottleFunction = Callable[[int], Awaitable[None]]
+
+#: A callback that receives the number of rows sent so far in a transfer. The count restarts on a retry.
+ProgressCallback = Callable[[int], None]
+
+_RETRYABLE_STATUS_CODES: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED})
+
+
+def _ignore_progress(rows: int) -> None:
+    """Discard a progress report."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """The attempt limit and backoff for calls that are interrupted or time out."""
+
+    attempts_max: int = 4
+    """The maximum number of attempts. With a 10 s deadline, an unresponsive peer is marked as failed after 40 s."""
+    initial_delay_seconds: float = 0.1
+    """The delay before the first retry. It doubles with each further retry."""
+    delay_seconds_max: float = 2.0
+    """The upper limit of the delay, which matches the default heartbeat interval."""
+
+    def compute_delay(self, attempt: int, random: Random) -> float:
+        """Return the delay in seconds after the zero-based ``attempt``: 50% to 100% of the exponential backoff."""
+        backoff_seconds: float = min(self.delay_seconds_max, self.initial_delay_seconds * 2**attempt)
+        return backoff_seconds * (0.5 + 0.5 * random.random())
+
+
+class _RetryableError(PeerError):
+    """A call was interrupted or timed out, and may be retried."""
+
+
+async def no_throttle(_size_bytes: int) -> None:
+    """Return immediately. This is the default throttle function, which imposes no limit."""
+
+
+class PeerClient:
+    """The RPC client for one peer in one repair session.
+
+    Args:
+        endpoint: The ``host:port`` of the peer.
+        connection: The connection to the peer.
+        keyspace: The keyspace of the session.
+        token_range: The range of the session.
+        session: The session ID. It is unique to each range, and the same for all peers of that range.
+        owner: The endpoint of the coordinator.
+        config: The timeouts to use.
+        statistics: The counters to update. This client increments ``find_bytes``, ``move_bytes`` and ``requests``.
+            Several clients may share one object.
+        random: The source of jitter for retries.
+        retry: The retry policy. If None, the defaults are used.
+        is_alive: A function that returns False once the failure detector considers the peer down. Calls are not
+            retried after that.
+        throttle: A function that waits until a message of the given size may be sent.
+        trace: A callback that is invoked after every request.
+        executor: The executor that encodes and decodes rows. If None, the event loop's default executor is used.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        connection: PeerConnection,
+        *,
+        keyspace: str,
+        token_range: TokenRange,
+        session: int,
+        owner: str,
+        config: RepairConfig,
+        statistics: RepairStatistics,
+        random: Random,
+        retry: RetryPolicy | None = None,
+        is_alive: Callable[[], bool] = lambda: True,
+        throttle: ThrottleFunction = no_throttle,
+        trace: Callable[[CallTrace], None] = lambda _trace: None,
+        executor: Executor | None = None,
+    ) -> None:
+        self.endpoint: Final = endpoint
+        self.session: Final = session
+        self.request_count = 0
+        """The number of requests sent to this peer. They are sequential, so this is also the number of round trips."""
+        self.is_unresponsive = False
+        """True if a call has been given up because the peer could not be reached or did not respond."""
+        self._connection = connection
+        self._keyspace = keyspace
+        self._range = token_range
+        self._owner = owner
+        self._config = config
+        self._statistics = statistics
+        self._random = random
+        self._retry = RetryPolicy() if retry is None else retry
+        self._is_alive = is_alive
+        self._throttle = throttle
+        self._deferred_bytes = 0
+        """The response bytes that have not been charged to the throttle yet. They are added to the next message."""
+        self._trace = trace
+        self._executor = executor
+        self._is_open = False
+        self._needs_close = False
+        self._epoch = 0
+        self._sequence = 0
+
+    @property
+    def is_session_open(self) -> bool:
+        """Whether the session is open on the peer."""
+        return self._is_open
+
+    async def validate(self, request: pb.ValidateRequest) -> pb.ValidateResponse:
+        """Return the result of comparing the roots of many ranges in one round trip.
+
+        Raises:
+            PeerError: The peer failed.
+        """
+        return await self._call_unary("Validate", request, pb.ValidateResponse)
+
+    async def confirm(self, request: pb.ConfirmRequest) -> None:
+        """Notify the peer that ranges were repaired with all of their replicas.
+
+        Raises:
+            PeerError: The peer failed.
+        """
+        await self._call_unary("Confirm", request, pb.ConfirmResponse)
+
+    async def compare(
+        self,
+        root: Root,
+        purge_watermarks: NDArray[np.uint64] | None = None,
+        *,
+        epoch: int = 0,
+        open_session: OpenSession = OpenSession.IF_UNEQUAL,
+        forced: bool = False,
+    ) -> CompareResult:
+        """Compare the local root with the peer's in one round trip, and open, renew or close the session on the peer.
+
+        This call also verifies a repair: if the session is open, the peer compares its current rows.
+
+        Args:
+            root: The local root of the range, excluding tombstones older than ``purge_watermarks``.
+            purge_watermarks: The purge watermark of each bucket, with shape (256,). None means all zeros.
+            epoch: The hash epoch of ``root``.
+            open_session: The condition under which the peer opens the session or keeps it open.
+            forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
+
+        Returns:
+            The result of the comparison. A rejection is part of the result and is not raised as an error.
+
+        Raises:
+            PeerError: The peer failed or violated the protocol.
+        """
+        watermarks = codec.NO_PURGE_WATERMARKS if purge_watermarks is None else purge_watermarks
+        request = pb.CompareRequest(
+            open=open_session.value,
+            root_digest=root.digest if root.count else b"",
+            row_count=root.count,
+            purge_watermarks=codec.encode_purge_watermarks(watermarks, self._range),
+            forced=forced,
+        )
+        if not self._is_open or epoch != self._epoch:
+            request.hash_scheme, self._epoch = codec.encode_hash_scheme(HASH_VERSION, epoch), epoch
+        if not self._is_open:
+            request.keyspace, request.owner = self._keyspace, self._owner
+            codec.write_range(request, self._range)
+        if self._is_open or open_session is not OpenSession.NEVER:
+            request.session, request.sequence = self.session, self._sequence
+            self._sequence += 1
+            # If the response is lost, the peer may still have opened the session.
+            self._needs_close = True
+        response = await self._call_unary("Compare", request, pb.CompareResponse)
+        with self._translate_errors():
+            result = self._parse_compare_response(response, root, watermarks, epoch)
+        should_be_open = open_session is OpenSession.ALWAYS or (
+            open_session is OpenSession.IF_UNEQUAL and not result.equal
+        )
+        self._is_open = self._needs_close = should_be_open and result.rejection is None and result.epoch == epoch
+        return result
+
+    def _parse_compare_response(
+        self, response: pb.CompareResponse, root: Root, purge_watermarks: NDArray[np.uint64], epoch: int
+    ) -> CompareResult:
+        if response.HasField("rejection"):
+            return CompareResult(
+                False, 0, purge_watermarks, epoch, rejection=Rejection.from_message(response.rejection)
+            )
+        merged_watermarks = np.maximum(
+            purge_watermarks, codec.decode_purge_watermarks(response.purge_watermarks, self._range)
+        )
+        if response.equal:
+            return CompareResult(True, root.count, merged_watermarks, epoch)
+        if response.hash_scheme:
+            peer_epoch = codec.decode_hash_scheme(response.hash_scheme)[1]
+            if peer_epoch == epoch:
+                # The peer has closed the session, so this response must not be mistaken for one that leaves it open.
+                raise PeerMessageError(f"the response reports a hash epoch mismatch, but both epochs are {epoch}")
+            return CompareResult(False, 0, merged_watermarks, peer_epoch)
+        count = root.count + response.row_count_delta
+        if count < 0:
+            raise PeerMessageError(f"invalid row count: expected at least 0, got {count}")
+        return CompareResult(False, count, merged_watermarks, epoch)
+
+    async def locate(self, request: LocateRequest) -> LocateReply:
+        """Run one step of the search for differences against the peer's snapshot.
+
+        Returns:
+            The decoded response, to be fed to the :class:`~antientropy.core.diff.locator.Locator`.
+
+        Raises:
+            PeerError: The peer failed or violated the protocol.
+        """
+        message = pb.LocateRequest(session=self.session, body=request.encode())
+        response = await self._call_throttled("Locate", message, pb.LocateResponse)
+        return await in_thread(self._executor, self._decode_locate_response, response.body, request)
+
+    def _decode_locate_response(self, body: bytes, request: LocateRequest) -> LocateReply:
+        """Decode and validate a Locate response. This runs in a worker thread, because the body can reach 1 MiB."""
+        with self._translate_errors():
+            return LocateReply.decode(body, request)
+
+    async def fetch(
+        self, tokens: NDArray[np.uint64], skipped: SkippedRows | None = None
+    ) -> AsyncGenerator[list[Row], None]:
+        """Fetch the rows at ``tokens``, which must be strictly ascending.
+
+        If the stream is interrupted, only the missing rows are requested again. No row is yielded twice. The rows
+        that the peer cannot send are added to ``skipped``.
+
+        Yields:
+            Chunks of rows, each verified against its digest.
+        """
+        requested_tokens = frozenset(tokens.tolist())
+        seen_keys: set[bytes] = set()
+        completed_tokens: set[int] = set()
+        attempt = 0
+        while True:
+            remaining_tokens = np.array(
+                [token for token in tokens.tolist() if token not in completed_tokens], np.uint64
+            )
+            request = pb.FetchRequest(session=self.session, tokens=codec.encode_tokens(remaining_tokens))
+            try:
+                async with aclosing(self._stream_responses("Fetch", request, attempt)) as messages:
+                    async for message in messages:
+                        chunk = _expect_type(message, pb.RowColumns)
+                        if chunk.HasField("skipped"):
+                            with self._translate_errors():
+                                (skipped or SkippedRows()).update(codec.decode_skipped(chunk.skipped, requested_tokens))
+                            return
+                        chunk_rows = await in_thread(self._executor, self._decode_chunk, chunk, requested_tokens)
+                        rows = [row for row in chunk_rows if row.key not in seen_keys]
+                        if not rows:
+                            continue
+                        seen_keys.update(row.key for row in rows)
+                        # The last token is not complete yet, because the next chunk may contain more of its rows.
+                        completed_tokens.update(row.token for row in rows if row.token != rows[-1].token)
+                        attempt = 0
+                        await self._wait_for_throttle(message.ByteSize())
+                        yield rows
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+            else:
+                return
+
+    def _decode_chunk(self, message: pb.RowColumns, requested_tokens: frozenset[int]) -> list[Row]:
+        """Decode and validate a chunk of rows. This runs in a worker thread."""
+        with self._translate_errors():
+            rows = codec.decode_rows(message, self._range)
+            if any(row.token not in requested_tokens for row in rows):
+                raise PeerMessageError("the response contains rows that were not requested")
+            return rows
+
+    async def measure(self, tokens: NDArray[np.uint64], skipped: SkippedRows | None = None) -> RowSums:
+        """Return the count and size of the peer's rows at ``tokens`` (strictly ascending), without fetching them.
+
+        The rows that the peer could not send are added to ``skipped`` instead.
+
+        Raises:
+            PeerError: The peer failed or violated the protocol.
+        """
+        request = pb.MeasureRequest(session=self.session, tokens=codec.encode_tokens(tokens))
+        response = await self._call_throttled("Measure", request, pb.MeasureResponse)
+        with self._translate_errors():
+            sums = codec.decode_sums(response)
+            (skipped or SkippedRows()).update(codec.decode_skipped(response.skipped, tokens.tolist()))
+            return sums
+
+    async def push(
+        self, make_rows: Callable[[], Iterator[Row]], on_progress: ProgressCallback = _ignore_progress
+    ) -> TransferResult:
+        """Stream rows of the range to the peer, in token order. They are durable on the peer when this returns.
+
+        The session must be open on the peer. Use ``OpenSession.ALWAYS`` to open it on a peer that is in sync.
+
+        Args:
+            make_rows: A function that creates the row iterator. It is called once per attempt, and the iterator is
+                consumed in worker threads.
+            on_progress: A callback that receives the number of rows sent so far.
+
+        Returns:
+            The numbers of rows sent and applied.
+        """
+        peak_rows_sent = attempt = 0
+
+        def track_progress(count: int) -> None:
+            nonlocal peak_rows_sent, attempt
+            if count > peak_rows_sent:
+                peak_rows_sent, attempt = count, 0
+            on_progress(count)
+
+        while True:
+            try:
+                return await self._push_once(make_rows, attempt, track_progress)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+
+    async def _push_once(
+        self, make_rows: Callable[[], Iterator[Row]], attempt: int, on_progress: ProgressCallback
+    ) -> TransferResult:
+        chunks = codec.encode_rows(make_rows())
+        started_at = asyncio.get_running_loop().time()
+        rows_sent = row_bytes = find_bytes = 0
+        sent_tokens: list[int] = []
+        chunk = await in_thread(self._executor, next, chunks, None)
+        if chunk is None:
+            return TransferResult(0, 0)
+
+        async def generate_requests() -> AsyncIterator[Message]:
+            nonlocal chunk, rows_sent, row_bytes, find_bytes
+            while chunk is not None:
+                request = pb.PushRequest(session=0 if rows_sent else self.session, rows=chunk.message)
+                await self._wait_for_throttle(request.ByteSize())
+                yield request
+                rows_sent += chunk.row_count
+                sent_tokens.extend(chunk.tokens)
+                row_bytes += chunk.row_bytes
+                find_bytes += request.ByteSize() - chunk.row_bytes
+                self._record_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
+                on_progress(rows_sent)
+                chunk = await in_thread(self._executor, next, chunks, None)
+
+        try:
+            with self._translate_errors():
+                # The deadline can be this long because a stalled stream is detected separately, below.
+                timeout_seconds = self._config.repair_seconds_max
+                push_call = self._connection.request_stream(
+                    "Push", generate_requests(), timeout_seconds, timeout_seconds
+                )
+                response = _expect_type(await self._wait_with_heartbeats(push_call, lambda: rows_sent), pb.PushResponse)
+                find_bytes += response.ByteSize()
+                self._record_bytes(response.ByteSize(), 0)
+                if response.rows_received != rows_sent or response.rows_applied > rows_sent:
+                    raise PeerMessageError(
+                        f"invalid acknowledgment: {rows_sent} rows were sent, but the peer reports "
+                        f"{response.rows_received} received and {response.rows_applied} applied"
+                    )
+                unstored = codec.decode_skipped(response.skipped, sent_tokens)
+        finally:
+            self._record_request("Push", started_at, find_bytes, row_bytes, attempt)
+        return TransferResult(rows_sent, response.rows_applied, row_bytes, unstored)
+
+    async def send_rows(
+        self, target: str, tokens: NDArray[np.uint64], on_progress: ProgressCallback = _ignore_progress
+    ) -> TransferResult:
+        """Ask the peer to stream its rows at ``tokens`` (strictly ascending) directly to the replica ``target``.
+
+        The session must also be open on the target. Use ``OpenSession.ALWAYS`` to open it on a target that is in sync.
+        The traffic between the two peers is added to this client's statistics. ``on_progress`` receives the number of
+        rows sent so far.
+
+        Returns:
+            The numbers of rows sent and applied.
+
+        Raises:
+            PeerError: This peer or the target failed. The error's ``endpoint`` identifies which.
+        """
+        request = pb.SendRequest(session=self.session, target=target, tokens=codec.encode_tokens(tokens))
+        response = pb.SendResponse()
+        peak_rows_sent = attempt = 0
+        while True:
+            try:
+                async with aclosing(self._stream_responses("Send", request, attempt)) as messages:
+                    async for message in messages:
+                        response = _expect_type(message, pb.SendResponse)
+                        if response.rows_sent > peak_rows_sent:
+                            peak_rows_sent, attempt = response.rows_sent, 0
+                        on_progress(response.rows_sent)
+                break
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+        if response.rows_applied > response.rows_sent:
+            raise PeerError(self.endpoint, "violated the protocol: it reports more rows applied than sent")
+        self._statistics.find_bytes += response.other_bytes
+        self._statistics.move_bytes += response.row_bytes
+        if response.target_failure:
+            raise PeerError(target, f"did not accept rows from {self.endpoint}: {response.target_failure}")
+        with self._translate_errors():
+            unstored, unsent = (
+                codec.decode_skipped(part, tokens.tolist()) for part in (response.unstored, response.unsent)
+            )
+        return TransferResult(response.rows_sent, response.rows_applied, response.row_bytes, unstored, unsent)
+
+    async def heartbeat(self) -> None:
+        """Renew the lease on the peer if the session is open.
+
+        Raises:
+            SessionLostError: The peer no longer has the session.
+        """
+        if self._is_open:
+            await self._call_unary("Heartbeat", pb.HeartbeatRequest(session=self.session), pb.HeartbeatResponse)
+
+    def join_session(self) -> None:
+        """Mark the session as open without contacting the peer, because the coordinator has already opened it."""
+        self._is_open = True
+
+    async def close_session(self) -> None:
+        """Close the session on the peer if it may be open. The client can be reused afterward."""
+        if not self._needs_close:
+            return
+        self._is_open = self._needs_close = False
+        await self._call_unary("Close", pb.CloseRequest(session=self.session), pb.CloseResponse)
+
+    async def _call_throttled(self, method: str, request: Message, response_type: type[Response]) -> Response:
+        """Make a unary call whose request and response both count toward the bandwidth limit."""
+        await self._wait_for_throttle(request.ByteSize())
+        response = await self._call_unary(method, request, response_type)
+        self._deferred_bytes += response.ByteSize()
+        return response
+
+    async def _wait_for_throttle(self, size_bytes: int) -> None:
+        deferred_bytes, self._deferred_bytes = self._deferred_bytes, 0
+        await self._throttle(deferred_bytes + size_bytes)
+
+    async def _call_unary(self, method: str, request: Message, response_type: type[Response]) -> Response:
+        attempt = 0
+        while True:
+            started_at = asyncio.get_running_loop().time()
+            find_bytes = request.ByteSize()
+            try:
+                with self._translate_errors():
+                    response = await self._connection.unary(method, request, self._config.rpc_timeout_seconds)
+                    find_bytes += response.ByteSize()
+                    return _expect_type(response, response_type)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+            finally:
+                self._record_bytes(find_bytes, 0)
+                self._record_request(method, started_at, find_bytes, 0, attempt)
+
+    async def _stream_responses(self, method: str, request: Message, attempt: int) -> AsyncGenerator[Message, None]:
+        """Send one request and yield its responses, adding their sizes to the statistics."""
+        started_at = asyncio.get_running_loop().time()
+        find_bytes, row_bytes = request.ByteSize(), 0
+        self._record_bytes(find_bytes, 0)
+        timeout_seconds = self._config.repair_seconds_max
+        # Send reports its progress periodically, so only Fetch needs heartbeats to tell a slow peer from a dead one.
+        needs_heartbeats = method == "Fetch"
+        stream = self._connection.response_stream(
+            method, request, timeout_seconds, timeout_seconds if needs_heartbeats else self._config.rpc_timeout_seconds
+        )
+        try:
+            with self._translate_errors():
+                while True:
+                    next_message = anext(stream, None)
+                    message = await (self._wait_with_heartbeats(next_message) if needs_heartbeats else next_message)
+                    if message is None:
+                        return
+                    payload_bytes = len(message.content) if isinstance(message, pb.RowColumns) else 0
+                    row_bytes += payload_bytes
+                    find_bytes += message.ByteSize() - payload_bytes
+                    self._record_bytes(message.ByteSize() - payload_bytes, payload_bytes)
+                    yield message
+        finally:
+            await stream.aclose()
+            self._record_request(method, started_at, find_bytes, row_bytes, attempt)
+
+    def _record_bytes(self, find_bytes: int, row_bytes: int) -> None:
+        """Add to the byte counters. Streams call this for every message, so that their progress is visible."""
+        self._statistics.find_bytes += find_bytes
+        self._statistics.move_bytes += row_bytes
+
+    def _record_request(self, method: str, started_at: float, find_bytes: int, row_bytes: int, attempt: int) -> None:
+        self.request_count += 1
+        self._statistics.requests += 1
+        elapsed_seconds = asyncio.get_running_loop().time() - started_at
+        self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, elapsed_seconds, attempt + 1))
+
+    async def _wait_with_heartbeats(
+        self, step: Awaitable[Result], get_rows_sent: Callable[[], int] = lambda: 0
+    ) -> Result:
+        """Await ``step`` while sending heartbeats, which distinguish a slow or throttled peer from a dead one.
+
+        Args:
+            step: The operation to wait for.
+            get_rows_sent: A function that returns how many rows this side has sent. Any change counts as progress.
+
+        Returns:
+            The result of ``step``.
+
+        Raises:
+            CallError: The peer is down or unreachable, or there was no progress for ``not_ready_wait_seconds``.
+        """
+        clock = asyncio.get_running_loop().time
+        task = asyncio.ensure_future(step)
+        last_rows_sent, last_progress_at = get_rows_sent(), clock()
+        try:
+            while not (await asyncio.wait({task}, timeout=self._config.rpc_timeout_seconds / 2))[0]:
+                if get_rows_sent() != last_rows_sent:
+                    last_rows_sent, last_progress_at = get_rows_sent(), clock()
+                if not self._is_alive() or clock() - last_progress_at >= self._config.not_ready_wait_seconds:
+                    detail = f"the row stream made no progress for {clock() - last_progress_at:.3g} s"
+                    raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, detail)
+                heartbeat = pb.HeartbeatRequest(session=self.session)
+                await self._connection.unary("Heartbeat", heartbeat, self._config.rpc_timeout_seconds)
+            return task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _back_off(self, error: _RetryableError, attempt: int) -> int:
+        """Sleep before a retry.
+
+        Returns:
+            The number of the next attempt.
+
+        Raises:
+            PeerError: No attempts are left, or the peer is down.
+        """
+        if attempt + 1 >= self._retry.attempts_max or not self._is_alive():
+            self.is_unresponsive = True
+            raise PeerError(self.endpoint, error.detail) from error
+        await asyncio.sleep(self._retry.compute_delay(attempt, self._random))
+        return attempt + 1
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Translate failed calls and invalid messages into :class:`PeerError` and its subclasses."""
+        try:
+            yield
+        except CallError as error:
+            if error.code in _RETRYABLE_STATUS_CODES:
+                raise _RetryableError(self.endpoint, _describe_call_error(error)) from error
+            if error.code is grpc.StatusCode.ABORTED:
+                self._is_open = self._needs_close = False
+                raise SessionLostError(self.endpoint, f"lost the session: {error.detail}") from error
+            raise PeerError(self.endpoint, _describe_call_error(error)) from error
+        except PeerMessageError as error:
+            raise PeerError(self.endpoint, f"violated the protocol: {error}") from error
+
+
+def _describe_call_error(error: CallError) -> str:
+    if error.code is grpc.StatusCode.UNAVAILABLE:
+        return "cannot be reached"
+    if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return f"did not respond in time: {error.detail}"
+    if error.code is grpc.StatusCode.UNIMPLEMENTED:
+        return "does not run the repair service"
+    return f"rejected the request ({error.code.name}): {error.detail}"
+
+
+def _expect_type(message: Message, response_type: type[Response]) -> Response:
+    """Return ``message`` narrowed to ``response_type``, or raise TypeError if it has another type."""
+    if not isinstance(message, response_type):
+        raise TypeError(f"expected a {response_type.__name__} from the transport, got {type(message).__name__}")
+    return message

@@ -1,0 +1,488 @@
+"""The repair service of a node, which serves its stores to peers and coordinates repairs on request.
+
+The service learns about the cluster only through a :class:`~antientropy.repair.membership.Membership`, which reports the
+replicas of each range and whether they are alive.
+"""
+
+from __future__ import annotations
+
+import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+
+# isort: split
+
+import asyncio
+import time
+import uuid
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from random import Random
+from types import TracebackType
+from typing import Final
+
+import grpc.aio
+
+from antientropy.config import RepairConfig
+from antientropy.core.tokens import TOKEN_BITS, TokenRange
+from antientropy.errors import (
+    ConfigError,
+    RepairRequestError,
+    RepairRunningError,
+    ServiceStoppedError,
+    UnknownKeyspaceError,
+)
+from antientropy.limits import HISTORY_REPAIRS_MAX
+from antientropy.repair.coordinator.context import RepairContext
+from antientropy.repair.coordinator.coordinator import RepairCoordinator, RepairedCallback
+from antientropy.repair.history import RepairHistory, fetch_peer_histories, summarize_ranges
+from antientropy.repair.maintenance import Maintenance
+from antientropy.repair.membership import Membership, SelectedRange, is_covered, select_ranges
+from antientropy.repair.metrics import RepairMetrics
+from antientropy.repair.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
+from antientropy.repair.participant.handlers import PeerService
+from antientropy.repair.rpc.throttle import Throttle
+from antientropy.repair.rpc.transport import GrpcTransport, PeerTransport, register
+from antientropy.replica.indexed import Replica, in_thread
+from antientropy.stores.base import RowStore
+from peerkit.rpc.admission import require_tls
+from peerkit.tls.credentials import Tls
+from peerkit.tls.identity import NODE
+from peerkit.tls.migration import warn_while_tls_is_optional
+from peerkit.tls.preflight import PlaintextPeerError, PreflightError, verify_server
+from peerkit.tracing import span
+
+#: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
+#: second, or a few seconds under a steady write load.
+_OVERLAP_WAIT_SECONDS_MAX: Final = 30.0
+_OVERLAP_POLL_SECONDS: Final = 0.02
+#: The deadline for checking at the start that the local port uses TLS.
+_PORT_CHECK_SECONDS: Final = 1.0
+
+
+class RepairService:
+    """Serves the stores of a node to its peers, and repairs them on request.
+
+    Call :meth:`register` before the gRPC server for peers starts. Call :meth:`start` and :meth:`stop` on the event loop
+    of that server, or use the service as an async context manager. The caller owns the stores and must close them after
+    the service has stopped.
+
+    Args:
+        stores: The store of each keyspace, or a :class:`Replica` that wraps it.
+        membership: The source of replica placement and liveness information.
+        config: The settings. If None, the defaults are used.
+        transport: The transport for calls to peers. If None, gRPC is used.
+        random: The source of randomness for backoff, repair IDs and session IDs.
+        clock: A function that returns the current time in seconds since the epoch.
+
+    Attributes:
+        config: The settings.
+        metrics: The counters of this service.
+        transport: The transport for calls to peers.
+        throttle: The bandwidth limiter that all repairs on this node share.
+
+    Raises:
+        ConfigError: The TLS files that ``config`` names cannot be loaded.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairService, Row, new_server
+        >>> async def main():
+        ...     servers = [new_server(calls_max=100) for _ in range(2)]
+        ...     a, b = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in servers]
+        ...     store_a, store_b = MemoryRowStore(), MemoryRowStore()
+        ...     store_a.apply([Row(b"order:1", 1, b"shipped")])
+        ...     service_a = RepairService({"orders": store_a}, FixedMembership(a, [b]))
+        ...     service_b = RepairService({"orders": store_b}, FixedMembership(b, [a]))
+        ...     for server, service in zip(servers, [service_a, service_b]):
+        ...         service.register(server)
+        ...         await server.start()
+        ...     async with service_a, service_b:
+        ...         updates = [update async for update in service_a.repair("orders")]
+        ...     for server in servers:
+        ...         await server.stop(None)
+        ...     print(updates[-1].message)
+        ...     print(store_b.get(b"order:1").value)
+        >>> asyncio.run(main())
+        Repair completed successfully: 1 row differed, 1 row copy moved
+        b'shipped'
+    """
+
+    def __init__(
+        self,
+        stores: Mapping[str, RowStore | Replica],
+        membership: Membership,
+        config: RepairConfig | None = None,
+        *,
+        transport: PeerTransport | None = None,
+        random: Random | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self.config: Final = RepairConfig() if config is None else config
+        self._replicas = {
+            keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
+        }
+        self._membership = membership
+        self._tls = self.config.credentials()
+        self.transport: Final = GrpcTransport(self._tls) if transport is None else transport
+        self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
+        self._clock = clock
+        # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
+        # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
+        self._executor = ThreadPoolExecutor(1, "antientropy")
+        self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
+        self._history = RepairHistory(self.config.data_dir)
+        self.metrics: Final = RepairMetrics()
+        self.throttle: Final = Throttle(self.config.bytes_per_second, metrics=self.metrics)
+        self.peer_service: Final = PeerService(
+            self._replicas,
+            membership,
+            self.config,
+            transport=self.transport,
+            executor=self._executor,
+            random=self._random,
+            throttle=self.throttle.acquire,
+            clock=clock,
+            get_repaired_ranges=self._history.ranges,
+        )
+        self._maintenance = Maintenance(
+            self._replicas,
+            self.peer_service,
+            membership,
+            self.config,
+            clock=clock,
+            executor=self._maintenance_executor,
+            metrics=self.metrics,
+            is_repairing=self._is_repairing,
+        )
+        self._repairs: dict[str, RepairCoordinator] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._warning_task: asyncio.Task[None] | None = None
+        self._is_started = False
+        self._checks_port = transport is None
+
+    # --- lifecycle ---
+
+    def register(self, server: grpc.aio.Server) -> None:
+        """Register the peer RPCs on a gRPC server.
+
+        With ``config.tls``, they reject every caller that is not a node of the cluster, whoever created the server.
+
+        Args:
+            server: A server that has not been started yet. Create it with :func:`new_server`, which also protects it
+                against malformed requests.
+        """
+        register(require_tls(server, self._tls, (NODE,), lambda _peer: self.config.tls_optional), self.peer_service)
+
+    async def start(self) -> None:
+        """Load the repair history and start the background tasks, so that repairs can run. This is idempotent.
+
+        Raises:
+            ConfigError: ``config.tls`` is set, but peers would reject the certificate or the port is plaintext.
+        """
+        if self._is_started:
+            return
+        if self._tls is not None and self._checks_port:
+            await _check_local_port(self._tls, self._membership.local_endpoint)
+        self._is_started = True
+        await in_thread(self._executor, self._history.load)
+        await self._maintenance.start()
+        is_tls_optional = self.config.tls is not None and self.config.tls_optional
+        self.metrics.set("antientropy_tls_optional", float(is_tls_optional))
+        if is_tls_optional:
+            self._warning_task = asyncio.create_task(warn_while_tls_is_optional("read and write all rows"))
+
+    async def stop(self) -> None:
+        """Cancel all repairs and close all sessions and channels. This is idempotent. A restart is not possible."""
+        self._is_started = False
+        if self._warning_task is not None:
+            self._warning_task.cancel()
+        for repair_id, task in list(self._tasks.items()):
+            self._repairs[repair_id].cancel_reason = "this node was stopped"
+            task.cancel()
+        await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), return_exceptions=True)
+        await self.peer_service.stop()
+        await self.transport.close()
+        for replica in self._replicas.values():
+            await asyncio.to_thread(replica.close)
+        for executor in (self._executor, self._maintenance_executor):
+            await asyncio.to_thread(executor.shutdown)
+
+    async def __aenter__(self) -> RepairService:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.stop()
+
+    # --- status ---
+
+    @property
+    def keyspaces(self) -> tuple[str, ...]:
+        """The names of the keyspaces that this service serves."""
+        return tuple(self._replicas)
+
+    @property
+    def session_count(self) -> int:
+        """The number of sessions that peers currently have open on this node."""
+        return self.peer_service.session_count
+
+    async def describe(self, keyspace: str) -> ReplicaDescription:
+        """Describe this node's replica of a keyspace, waiting for its index to be built if necessary.
+
+        Args:
+            keyspace: The name of the keyspace.
+
+        Returns:
+            The root hash, size and replicas of the keyspace.
+
+        Raises:
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            StoreError: The store cannot be read.
+        """
+        replica = self._get_replica(keyspace)
+        store = replica.store
+        await in_thread(self._maintenance_executor, replica.open)
+        root = await in_thread(self._executor, replica.root, TokenRange.full())
+        tombstone_count, stored_bytes = await in_thread(
+            self._executor, lambda: (store.tombstone_count, store.stored_bytes)
+        )
+        ranges = self._membership.ranges(keyspace)
+        token_counts: Counter[str] = Counter()
+        for local_range in ranges:
+            token_count = local_range.token_range.last - local_range.token_range.first + 1
+            token_counts.update(dict.fromkeys(local_range.replicas, token_count))
+        ratios = {endpoint: count / (1 << TOKEN_BITS) for endpoint, count in sorted(token_counts.items())}
+        replica_counts = {len(local_range.replicas) for local_range in ranges}
+        return ReplicaDescription(
+            keyspace=keyspace,
+            root=root,
+            tombstone_count=tombstone_count,
+            stored_bytes=stored_bytes,
+            tree_depth=replica.tree_depth,
+            replicas=tuple(ratios),
+            replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
+            held_ratio=ratios.get(self._membership.local_endpoint, 0.0),
+            held_ratios=ratios if is_covered(TokenRange.full(), ranges) else {},
+        )
+
+    async def active_repairs(self) -> list[RepairInfo]:
+        """List the repairs that this node is coordinating.
+
+        Returns:
+            The running repairs, most recent first.
+        """
+        return [repair.info for repair in reversed(self._repairs.values())]
+
+    async def history(self, limit: int = HISTORY_REPAIRS_MAX) -> list[RepairInfo]:
+        """List the finished repairs that this node coordinated.
+
+        Args:
+            limit: The maximum number of repairs to return.
+
+        Returns:
+            The finished repairs, most recent first.
+        """
+        return self._history.repairs[:limit]
+
+    async def summarize(self, keyspace: str, *, ask_peers: bool = False) -> list[RangeSummary]:
+        """Report when each local range was last repaired with all of its replicas.
+
+        Args:
+            keyspace: The name of the keyspace.
+            ask_peers: Also fetch the histories of the other live replicas, because each node records only the repairs
+                that it coordinated. Fetching takes one round trip, or two seconds if a replica does not respond.
+
+        Returns:
+            One summary for each range that this node holds.
+
+        Raises:
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            StoreError: The watermarks of the store cannot be read.
+        """
+        self._get_replica(keyspace)
+        repaired_ranges, unreachable_peers = list(self._history.ranges(keyspace)), frozenset[str]()
+        if ask_peers:
+            peer_entries, unreachable_peers = await fetch_peer_histories(self.transport, self._membership, keyspace)
+            repaired_ranges += peer_entries
+        purge_watermarks = (
+            await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)
+        ).purge_watermarks
+        return summarize_ranges(
+            keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable_peers
+        )
+
+    # --- repairs ---
+
+    async def repair(
+        self, keyspace: str, options: RepairOptions | None = None, *, on_repaired: RepairedCallback | None = None
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Synchronize this node's replica of a keyspace with its peers.
+
+        A peer that is down or fails does not cause an exception, so check the state of the last update.
+
+        Closing the generator early cancels the repair. Rows that were already streamed are kept, all leases and
+        snapshots are released, and the next repair finds only the rows that still differ.
+
+        Args:
+            keyspace: The name of the keyspace.
+            options: The ranges, peers and mode. If None, all local ranges are repaired with all of their replicas.
+            on_repaired: A coroutine function that is called during the repair with ranges that are now in sync on all
+                of their replicas. Each replica then has every row that any of them had when the repair started.
+
+        Yields:
+            Progress updates. The last one has a final state.
+
+        Raises:
+            UnknownKeyspaceError: The service has no store for this keyspace.
+            RepairRequestError: The options are invalid, for example because this node holds none of the ranges that
+                they name, or they name a peer that is not a replica.
+            RepairRunningError: An overlapping repair on this node did not finish in time.
+            ServiceStoppedError: The service has not been started, or was stopped during the repair.
+            StoreError: The local store failed.
+        """
+        repair = await self._create_repair(keyspace, RepairOptions() if options is None else options)
+        repair.on_repaired = on_repaired
+        progress = repair.progress
+        task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
+        # A task that is cancelled before it starts never gets to publish its own final update.
+        task.add_done_callback(lambda _task: progress.close())
+        self._tasks[repair.context.repair_id] = task
+        try:
+            while (update := await progress.next_update()) is not None:
+                yield repair.add_findings(update) if update.is_last else update
+            await asyncio.wait({task})
+            if not task.cancelled():
+                task.result()
+            elif not self._is_started:
+                raise ServiceStoppedError("the repair service was stopped during the repair; run the repair again")
+        finally:
+            if not task.done():
+                repair.cancel_reason = repair.cancel_reason or "the client disconnected or its deadline expired"
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            self._unregister(repair)
+
+    async def cancel(self, repair_id: str) -> None:
+        """Cancel a running repair and wait for it to stop. Rows that were already streamed are kept.
+
+        Args:
+            repair_id: The full ID of the repair.
+
+        Raises:
+            RepairRequestError: No repair with this ID is running on this node.
+        """
+        task = self._tasks.get(repair_id)
+        if task is None:
+            raise RepairRequestError(f"repair {repair_id} is not running on this node")
+        task.cancel()
+        await asyncio.wait({task})
+
+    # --- helpers ---
+
+    async def _create_repair(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
+        replica = self._get_replica(keyspace)
+        ranges = select_ranges(keyspace, options, self._membership)
+        await self._wait_for_overlapping_repairs(keyspace, ranges)
+        # There is no await from here on, so if two repairs start concurrently, the second one sees the first.
+        self._check_started()
+        context = RepairContext(
+            repair_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
+            keyspace=keyspace,
+            options=options,
+            ranges=ranges,
+            config=self.config,
+            replica=replica,
+            watermarks=self.peer_service.watermarks[keyspace],
+            membership=self._membership,
+            transport=self.transport,
+            leases=self.peer_service,
+            executor=self._executor,
+            throttle=self.throttle.acquire,
+            random=self._random,
+            clock=self._clock,
+        )
+        repair = RepairCoordinator(context, self._history)
+        self._repairs[context.repair_id] = repair
+        return repair
+
+    async def _wait_for_overlapping_repairs(self, keyspace: str, ranges: Sequence[SelectedRange]) -> None:
+        """Wait until no running repair on this node overlaps ``ranges``.
+
+        Raises:
+            RepairRunningError: An overlapping repair did not finish in time.
+        """
+        monotonic_clock = asyncio.get_running_loop().time
+        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, self.config.lease_wait_seconds)
+        while overlapping_repairs := [
+            repair for repair in self._repairs.values() if _overlaps(repair, keyspace, ranges)
+        ]:
+            if monotonic_clock() >= deadline:
+                raise RepairRunningError(
+                    f"repair {overlapping_repairs[0].context.repair_id} of keyspace {keyspace} is already "
+                    "running on this node; wait for it to finish, or cancel it"
+                )
+            await asyncio.sleep(_OVERLAP_POLL_SECONDS)
+
+    async def _run(self, repair: RepairCoordinator) -> None:
+        with span("repair", keyspace=repair.context.keyspace, repair_id=repair.context.repair_id) as trace_span:
+            try:
+                await repair.run()
+            finally:
+                info = repair.info
+                self.metrics.record_repair(info.keyspace, info.state, info.statistics, info.mode)
+                self._unregister(repair)
+                if trace_span is not None:
+                    trace_span.set_attributes(
+                        {"outcome": info.state.name.lower(), "rows_moved": info.statistics.rows_moved}
+                    )
+
+    def _unregister(self, repair: RepairCoordinator) -> None:
+        self._repairs.pop(repair.context.repair_id, None)
+        self._tasks.pop(repair.context.repair_id, None)
+
+    def _check_started(self) -> None:
+        if not self._is_started:
+            raise ServiceStoppedError("the repair service is not running")
+
+    def _get_replica(self, keyspace: str) -> Replica:
+        replica = self._replicas.get(keyspace)
+        if replica is None:
+            known_keyspaces = ", ".join(sorted(self._replicas))
+            raise UnknownKeyspaceError(f"unknown keyspace {keyspace!r}; this node serves: {known_keyspaces}")
+        return replica
+
+    def _is_repairing(self, keyspace: str) -> bool:
+        return bool(self.peer_service.session_count) or any(
+            repair.context.keyspace == keyspace for repair in self._repairs.values()
+        )
+
+
+async def _check_local_port(tls: Tls, endpoint: str) -> None:
+    """Connect to the local endpoint as a peer would. A port that is not reachable from here cannot be checked.
+
+    Raises:
+        ConfigError: Peers would not be able to call this node over TLS.
+    """
+    if tls.identity.role != NODE or not tls.identity.covers_host(endpoint.rpartition(":")[0]):
+        hosts = ", ".join(tls.identity.hosts) or "no host"
+        raise ConfigError([f"tls: expected a node certificate for {endpoint}, got {tls.identity} for {hosts}"])
+    try:
+        await verify_server(tls, endpoint, _PORT_CHECK_SECONDS)
+    except PlaintextPeerError:
+        advice = (
+            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = config.credentials()"
+        )
+        raise ConfigError([f"tls is set, but {endpoint} is a plaintext port; {advice}"]) from None
+    except PreflightError:
+        pass  # The server may not have been started yet.
+
+
+def _overlaps(repair: RepairCoordinator, keyspace: str, ranges: Sequence[SelectedRange]) -> bool:
+    """Return whether ``repair`` covers any part of ``ranges`` in ``keyspace``."""
+    all_ranges = sorted(selection.token_range for selection in (*repair.context.ranges, *ranges))
+    return repair.context.keyspace == keyspace and any(
+        following.first <= preceding.last for preceding, following in pairwise(all_ranges)
+    )

@@ -1,0 +1,97 @@
+"""Tests for the coordinator's handling of invalid and misleading replies to Validate and Confirm."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+from repair_cluster import FULL, Cluster, join_messages, memory_cluster, run_repair
+
+from antientropy import MemoryRowStore, RepairConfig, RepairState, ReplicatedRange, Row, TokenRange
+from antientropy.repair.rpc.transport import CallError
+from antientropy.v1 import repair_pb2 as pb
+
+CONFIG = RepairConfig(version_at=int, version_time=float, in_flight_seconds=0.0, purge_interval_seconds=3_600.0)
+Entry = pb.ValidateResponse.Range
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    """Three replicas of two ranges, with a tombstone each. Only the first replica has the row `b"new"`."""
+    async with memory_cluster(*[MemoryRowStore() for _ in range(3)], config=CONFIG) as cluster:
+        replicas = tuple(cluster.ring.endpoints)
+        # The gap keeps the ranges from being merged.
+        parts = (TokenRange(0, 9), TokenRange(11, FULL.last))
+        cluster.ring.parts = [ReplicatedRange(part, replicas, replicas[0]) for part in parts]
+        for node in cluster.nodes:
+            node.store.apply([Row(b"gone", int(cluster.clock()), b"", deleted=True)])
+        cluster[0].store.apply([Row(b"new", int(cluster.clock()), b"")])
+        cluster.clock.offset_seconds += 7_200
+        yield cluster
+
+
+def replace_reply(cluster: Cluster, method: str, reply: Callable[[], Message]) -> None:
+    """Make the third replica reply to `method` with the result of `reply`."""
+    service = cluster[2].service.peer_service
+    original = service.unary
+
+    async def unary(name: str, request: Message, caller: str) -> Message:
+        return reply() if name == method else await original(name, request, caller)
+
+    service.unary = unary  # type: ignore[method-assign,assignment] # a test double
+
+
+def read_repaired(cluster: Cluster) -> list[int]:
+    return [int(node.service.peer_service.watermarks["kv"].read().repaired.max()) for node in cluster.nodes]
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [],
+        [Entry()],
+        [Entry()] * 3,
+        [Entry(), Entry.FromString(b"\x08\x63")],
+        [Entry(), Entry(repaired_version=bytes(9))],
+        [Entry(), Entry(purge_watermarks=b"\x08")],
+        [Entry(), Entry(purge_watermarks=bytes(3))],
+    ],
+    ids=["empty", "too few", "too many", "unknown outcome", "long version", "truncated column", "trailing bytes"],
+)
+async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_repaired(
+    cluster: Cluster, entries: list[Entry]
+) -> None:
+    before = read_repaired(cluster)
+    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=entries))
+    last = (await run_repair(cluster[0]))[-1]
+    assert last.state is RepairState.PARTIAL
+    assert "n2:1 violated the protocol" in last.message
+    assert cluster[0].rows() == cluster[1].rows() != cluster[2].rows()
+    assert read_repaired(cluster) == before
+    assert all(summary.repaired_at is None for summary in await cluster[0].service.summarize("kv"))
+
+
+async def test_peer_cannot_bring_a_purge_forward_or_block_writes_with_excessive_watermarks(cluster: Cluster) -> None:
+    entry = Entry(repaired_version=b"\xff" * 8, purge_watermarks=b"\xff" * 9)
+    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=[entry] * 2))
+    await run_repair(cluster[0])
+    for node in cluster.nodes:
+        assert await node.service._maintenance.purge("kv") == 0
+        assert node.store.apply([Row(b"later", int(cluster.clock()), b"")]) == 1
+
+
+def reject_request() -> Message:
+    raise CallError(grpc.StatusCode.INVALID_ARGUMENT, "simulated failure")
+
+
+async def test_failed_confirmation_is_reported_and_only_postpones_the_purge(cluster: Cluster) -> None:
+    replace_reply(cluster, "Confirm", reject_request)
+    for _ in range(3):
+        updates = await run_repair(cluster[0])
+        assert updates[-1].state is RepairState.COMPLETED
+        assert "tombstones are kept" in join_messages(updates)
+        cluster.clock.offset_seconds += 7_200
+    assert cluster.is_converged()
+    assert [await node.service._maintenance.purge("kv") for node in cluster.nodes] == [0, 0, 0]
