@@ -161,8 +161,8 @@ __all__ = [
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES_BY_MODULE = {
     ".repair.admin": "RepairAdmin",
-    ".repair.models": "FlowPreview RangeSummary RepairFault RepairOptions RepairStatistics RepairUpdate ReplicaDescription "
-    "RepairInfo RepairState",
+    ".repair.models": "FlowPreview RangeSummary RepairFault RepairOptions RepairStatistics RepairUpdate "
+    "ReplicaDescription RepairInfo RepairState",
     ".cluster.handoff": "HandoffStatus",
     ".cluster.node": "ReplicaNode",
     ".cluster.sharded": "ShardedNode",

@@ -62,7 +62,7 @@ def build_summary(results: Json) -> str:
     detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
     table_bytes = {
-        case["command"].replace("antientropy compare", "gossiper"): case["received"]
+        case["command"].replace("tablediff compare", "gossiper"): case["received"]
         for case in tables["cases"]
         if case["databases"] == "postgresql" and "scattered" in case["case"] and "received" in case
     }

@@ -3,9 +3,9 @@
 Usage: ``python -m benchmarks.tables [--rows N] [--databases postgresql,mariadb,sqlite] [--cases N] [--without-peers]``
 
 Starts PostgreSQL and MariaDB (on Debian: ``apt-get install postgresql mariadb-server``), creates two copies of a table
-in each, and modifies one copy. ``antientropy compare`` then runs as it would for a user. A relay counts the bytes
+in each, and modifies one copy. ``tablediff compare`` then runs as it would for a user. A relay counts the bytes
 received from each database, and the operating system reports the resource usage of the server and the command.
-Finally, ``antientropy repair`` makes the tables equal again.
+Finally, ``tablediff repair`` makes the tables equal again.
 
 For comparison, the benchmark also runs reladiff and, for SQLite, ``sqlite3_rsync``, which synchronizes files page by
 page. Both are installed from PyPI under ``build/peers``, and are skipped with a message if installation fails.
@@ -214,7 +214,7 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
     results: list[Json] = []
     with create_database_pair(kind, rows) as databases:
         urls = await databases.start()
-        base_command = [sys.executable, "-m", "antientropy"]
+        base_command = [sys.executable, "-m", "gossiper_tools.tablediff"]
         for case, (differing_count, condition) in islice(build_cases(rows).items(), cases_max):
             run_sql(databases.urls[1], f"update orders set amount = amount + 1 where {condition}")
             if kind == "postgresql":
@@ -224,11 +224,11 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
             command_result, compare_metrics = await databases.measure(compare)
             if json.loads(command_result.output)["changed"] != differing_count:
                 raise RuntimeError(
-                    f"expected {differing_count} differing rows, but antientropy reported: {command_result.output}"
+                    f"expected {differing_count} differing rows, but tablediff reported: {command_result.output}"
                 )
             labels = {"databases": kind, "case": case, "differing": differing_count}
             log_progress(f"  {compare_metrics}")
-            results.append(labels | {"command": "antientropy compare", **compare_metrics})
+            results.append(labels | {"command": "tablediff compare", **compare_metrics})
             for peer in peers if differing_count <= rows * PEER_DIFFERING_SHARE_MAX else ():
                 results += [labels | {"command": peer, **entry} for entry in await _measure_peer(peer, databases, urls)]
             if differing_count:
@@ -237,11 +237,11 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
                 report = json.loads(command_result.output)
                 if (report["updated"], report["left"]) != (differing_count, 0):
                     raise RuntimeError(
-                        f"expected {differing_count} repaired rows, but antientropy reported: {command_result.output}"
+                        f"expected {differing_count} repaired rows, but tablediff reported: {command_result.output}"
                     )
                 repair_metrics["rows_a_second"] = round(differing_count / report["writing_seconds"])
                 log_progress(f"  {repair_metrics}")
-                results.append(labels | {"command": "antientropy repair", **repair_metrics})
+                results.append(labels | {"command": "tablediff repair", **repair_metrics})
     return results
 
 

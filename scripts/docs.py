@@ -23,11 +23,11 @@ from typing import Any, Final
 import click
 import griffe
 
-from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.nodetool.main import nodetool
+from gossiper_tools.tablediff.cli.main import tablediff
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 BUILD: Final = ROOT / "build"
@@ -61,7 +61,7 @@ API_PAGES: Final = {
         "Network faults": "MemoryNetwork Fault FaultKind Crossing MemoryTransport",
         "Virtual time": "run RunVirtual VirtualClock VirtualRunner VirtualEventLoop",
     },
-    "antientropy.tables": {
+    "gossiper_tools.tablediff": {
         "Functions": "compare repair repair_schema compare_async repair_async repair_schema_async",
         "Results": "Comparison RowDifference TableRepair UnrepairedRow",
     },
@@ -313,7 +313,7 @@ def format_signature(function: Any) -> str:
 def write_commands(folder: Path) -> None:
     """Write the reference page that contains the help text of every command."""
     lines = ["# Commands\n", "This page contains the `--help` text of every command.\n"]
-    for tool in (nodetool, antientropy, gossiper, kvstore):
+    for tool in (nodetool, tablediff, gossiper, kvstore):
         lines += render_help(tool, click.Context(tool, info_name=tool.name))
     (folder / "commands.md").write_text("\n".join(lines))
 

@@ -66,13 +66,13 @@ errors, overdue repairs and lost partitions. Each alert's description names the 
 METRICS_FOOTER = """
 ## Table comparison metrics
 
-[`antientropy watch --metrics HOST:PORT`](tables.md#monitor-a-replica) exports these metrics.
+[`tablediff watch --metrics HOST:PORT`](tables.md#monitor-a-replica) exports these metrics.
 
 | Metric | Labels | Type | Description |
 |---|---|---|---|
-| `antientropy_table_rows_differing` | table | gauge | Rows that differ. It is absent if the last comparison failed. |
-| `antientropy_table_comparison_failed` | table | gauge | 1 if the last comparison failed, otherwise 0. |
-| `antientropy_table_compared_timestamp_seconds` | table | gauge | Unix time of the last successful comparison. |
+| `tablediff_rows_differing` | table | gauge | Rows that differ. It is absent if the last comparison failed. |
+| `tablediff_comparison_failed` | table | gauge | 1 if the last comparison failed, otherwise 0. |
+| `tablediff_compared_timestamp_seconds` | table | gauge | Unix time of the last successful comparison. |
 
 ## Limits
 

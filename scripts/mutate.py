@@ -55,8 +55,8 @@ TARGETS: Final = {
         "antientropy/repair/maintenance.py",
         "antientropy/repair/test_maintenance.py antientropy/repair/test_scrub.py",
     ),
-    "table_values": ("antientropy/tables/values.py", "antientropy/tables/test_value_forms.py"),
-    "sequences": ("antientropy/tables/sequences.py", "antientropy/tables/test_sequence_plan.py"),
+    "table_values": ("gossiper_tools/tablediff/values.py", "gossiper_tools/tablediff/test_value_forms.py"),
+    "sequences": ("gossiper_tools/tablediff/sequences.py", "gossiper_tools/tablediff/test_sequence_plan.py"),
     "coordinator": (
         "gossiper_tools/kvstore/coordinator.py",
         "gossiper_tools/kvstore/test_coordinator_rules.py gossiper_tools/kvstore/test_coordinator.py",

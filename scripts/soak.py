@@ -51,7 +51,7 @@ def main() -> int:
         [*pytest, *property_test_files],
         [*pytest, "-m", "process", "tests/project/test_benchmarks.py"],  # The last -m option applies.
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
-        [*pytest, "tests/antientropy/tables/test_differential.py"],
+        [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],
         [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
         *([*simulation, "--count", reduced_count, *flags] for flags in EXPENSIVE_SIMULATIONS),

@@ -69,7 +69,7 @@ SLOW_PATHS: Final = (
     "gossiper/test_web_browser.py",
     "gossiper/test_cli.py",
     "gossiper/scenarios",
-    "antientropy/tables",
+    "gossiper_tools/tablediff",
     "antientropy/cluster",
     "antientropy/repair/coordinator",
     "antientropy/repair/test_free_tokens.py",

@@ -1,8 +1,8 @@
 """The state machine that drives a repair session until all replicas of a range are equal.
 
 It has no I/O and no clock. This node is replica 0, and its peers are replicas 1, 2 and so on.
-:class:`~antientropy.repair.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes the step,
-reports the outcome, and repeats. The steps are:
+:class:`~antientropy.repair.coordinator.session.RepairSession` calls :meth:`SessionStateMachine.next_step`, executes
+the step, reports the outcome, and repeats. The steps are:
 
 * ``Compare``: compare the roots. If all are equal, the session finishes after one round trip per peer.
 * ``Locate``: find the differing rows with each peer whose root differs.

@@ -1,7 +1,7 @@
 """The repair service of a node, which serves its stores to peers and coordinates repairs on request.
 
-The service learns about the cluster only through a :class:`~antientropy.repair.membership.Membership`, which reports the
-replicas of each range and whether they are alive.
+The service learns about the cluster only through a :class:`~antientropy.repair.membership.Membership`, which reports
+the replicas of each range and whether they are alive.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from pages import find_code_blocks, read_page
 
-from antientropy.cli.watch import watch_tables
+from gossiper_tools.tablediff.cli.watch import watch_tables
 
 PAGE = "metrics.md"
 
@@ -28,6 +28,6 @@ def test_scrape_job_targets_the_documented_address() -> None:
 
 def test_all_table_comparison_metrics_are_listed() -> None:
     documented, exported = (
-        set(re.findall(r"antientropy_table_\w+", text)) for text in (read_page(PAGE), watch_tables.epilog or "")
+        set(re.findall(r"tablediff_\w+", text)) for text in (read_page(PAGE), watch_tables.epilog or "")
     )
     assert documented == exported

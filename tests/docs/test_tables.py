@@ -13,8 +13,8 @@ from pages import ROOT, assert_output_matches, find_code_blocks, read_page
 from shell_sessions import Shell, check_page
 from sql_servers import SqlServer, find_program, run_sql
 
-from antientropy.cli.main import main
-from antientropy.tables import compare, repair_schema
+from gossiper_tools.tablediff import compare, repair_schema
+from gossiper_tools.tablediff.cli.main import main
 
 MIGRATION = "mysql-to-postgresql.md"
 #: For each row of the guide's table of types, a MySQL literal and the PostgreSQL literal that must equal it.
@@ -45,7 +45,7 @@ def enter_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_tables_guide_shows_real_output(capsys: pytest.CaptureFixture[str]) -> None:
-    check_page("tables.md", Shell({"antientropy": run_without_lag}).run)
+    check_page("tables.md", Shell({"tablediff": run_without_lag}).run)
     runpy.run_path("examples/two_tables.py")
     (program,), (output,) = find_code_blocks("tables.md"), find_code_blocks("tables.md", "text")
     exec(program, {})
@@ -62,7 +62,7 @@ def test_migration_guide_shows_real_output(mariadb: SqlServer, postgresql: SqlSe
         "=my.cnf'": f"=my.cnf&{mysql_socket}'",
         "/practice_shop'": f"/practice_shop?{postgresql_socket}'",
     }
-    shell = Shell({"antientropy": run_without_lag}, replacements)
+    shell = Shell({"tablediff": run_without_lag}, replacements)
     Path("sequences.sql").write_text(find_code_blocks(MIGRATION, "sql")[0])
 
     def run(command: str) -> str:

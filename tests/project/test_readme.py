@@ -21,9 +21,9 @@ from example_programs import Programs
 from page_scripts import Scripts, find_files, find_sessions, wait_for_output
 from pages import ROOT, assert_output_matches, read_page
 
-from antientropy.cli.main import main as antientropy
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.nodetool.main import main as nodetool
+from gossiper_tools.tablediff.cli.main import main as tablediff
 
 #: The path is relative to docs/, which has a README.md of its own.
 README_PATH = "../README.md"
@@ -37,7 +37,7 @@ def select_steps(page: str, *prefixes: str) -> list[tuple[str, str]]:
 
 
 MEMBER_STEPS = select_steps(README_PATH, "python member.py")
-TABLE_STEPS = select_steps(README_PATH, "python examples/", "antientropy ")
+TABLE_STEPS = select_steps(README_PATH, "python examples/", "tablediff ")
 REPAIR_STEPS = select_steps(README_PATH, "kvstore ", "nodetool ")
 CLUSTER_STEPS = select_steps("start.md", "make cluster", "kvstore ", "nodetool ")
 REPORT_STEPS = select_steps("start.md", "python report.py")
@@ -89,7 +89,7 @@ def test_tables_are_compared_and_repaired(
     (create, _), *steps = TABLE_STEPS
     runpy.run_path(str(ROOT / create.removeprefix("python ")))
     for (command, documented), status in zip(steps, (3, 0), strict=True):
-        assert antientropy([*shlex.split(command)[1:], "--lag", "0"]) == status
+        assert tablediff([*shlex.split(command)[1:], "--lag", "0"]) == status
         assert_output_matches(documented, "".join(capfd.readouterr()), exact=True)
 
 

@@ -241,8 +241,8 @@ def test_command_without_arguments_prints_its_usage(lowest: Installation, comman
 @pytest.mark.parametrize(
     ("command", "status", "keyword"),
     [
-        ("antientropy compare --tabel orders", 2, "--tabel"),
-        ("antientropy compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
+        ("tablediff compare --tabel orders", 2, "--tabel"),
+        ("tablediff compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
         ("gossiper run --interval soon", 2, "soon"),
         ("gossiper run --cluster-name c --listen 192.0.2.1:7000", 1, "192.0.2.1"),
         ("kvstore get", 2, "KEY"),
@@ -296,7 +296,7 @@ def test_tables_are_repaired_from_mysql_to_postgresql(lowest: Installation, new_
     table = "create table city (id int primary key, name varchar(20))"
     source = new_database("mariadb", table, "insert into city values (1, 'Paris'), (2, 'Rome')")
     target = new_database("postgresql", table, "insert into city values (1, 'Lyon')")
-    lowest.run_in_terminal("antientropy", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
+    lowest.run_in_terminal("tablediff", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
     assert run_sql(target, "select name from city order by id") == [("Paris",), ("Rome",)]
 
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import click
 import pytest
 
-from antientropy.cli.main import antientropy
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import nodetool
+from gossiper_tools.tablediff.cli.main import tablediff
 from scripts.guards import ROOT, Guard, check_guard, find_tests, load_guards
 
 DOCUMENT = (ROOT / "SECURITY.md").read_text()
-PROGRAMS = {"gossiper": gossiper, "nodetool": nodetool, "kvstore": kvstore, "antientropy": antientropy}
+PROGRAMS = {"gossiper": gossiper, "nodetool": nodetool, "kvstore": kvstore, "tablediff": tablediff}
 
 
 def read_section(title: str) -> str:

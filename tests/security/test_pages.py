@@ -19,11 +19,11 @@ import pytest
 from certificates import Authority
 from kv_nodes import InProcessNodes
 
-from antientropy.cli.watch import _serve_metrics
 from gossiper import ConfigError, GossipConfig, Gossiper
 from gossiper.web import WebPage
 from gossiper_tools.kvstore.devcluster.command import _listen
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
+from gossiper_tools.tablediff.cli.watch import _serve_metrics
 from peerkit import http as peerkit_http
 from peerkit.host_names import is_allowed_host
 from peerkit.http import WebListener

@@ -1,4 +1,4 @@
-"""Tests the promises that SECURITY.md makes about ``antientropy compare``, ``repair`` and ``watch``."""
+"""Tests the promises that SECURITY.md makes about ``tablediff compare``, ``repair`` and ``watch``."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 from sql_servers import NewDatabase, SqlServer, find_program, run_sql
 
-from antientropy.cli.main import main
-from antientropy.tables.dialects import open_database
-from antientropy.tables.errors import DatabaseError
+from gossiper_tools.tablediff.cli.main import main
+from gossiper_tools.tablediff.dialects import open_database
+from gossiper_tools.tablediff.errors import DatabaseError
 from peerkit.tls.ca import create_ca, issue_certificate
 
 KINDS = ["postgresql", "mariadb", "sqlite"]

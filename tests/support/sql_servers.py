@@ -9,7 +9,7 @@ Example::
 To test other servers, name the directories of their programs. The ``mariadb`` fixture then starts MySQL if the
 directory contains no ``mariadbd``, and its ``is_mysql`` attribute is True::
 
-    TEST_POSTGRESQL_BIN=postgresql-18/bin TEST_MYSQL_BIN=mysql-9/bin pytest tests/antientropy/tables
+    TEST_POSTGRESQL_BIN=postgresql-18/bin TEST_MYSQL_BIN=mysql-9/bin pytest tests/gossiper_tools/tablediff
 """
 
 from __future__ import annotations
@@ -246,7 +246,7 @@ class NewDatabase(Protocol):
 
 def run_sql(url: str, *statements: str | tuple[str, Sequence[Any]]) -> list[Any]:
     """Run statements in autocommit mode, and return the rows of the last one."""
-    from antientropy.tables.dialects.mysql.database import parse_connection_options
+    from gossiper_tools.tablediff.dialects.mysql.database import parse_connection_options
 
     rows: list[Any] = []
     connection: Any

@@ -31,7 +31,7 @@ from antientropy import (
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
-GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "repair.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "repair.md").read_text()
 
 
 async def hand_off(ring: TokenRing) -> list[str]:

@@ -1,1 +1,0 @@
-"""Implements the ``antientropy`` command, which compares and repairs SQL tables."""

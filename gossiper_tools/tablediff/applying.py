@@ -1,0 +1,108 @@
+"""Writes the planned changes of several tables to one database, in an order that satisfies its constraints.
+
+A pass deletes rows from the children up, and then writes rows from the parents down. Rows that a constraint rejects
+are retried in the next pass. When passes stop making progress, the rest is tried in one joint transaction.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Final
+
+import numpy as np
+
+from gossiper_tools.tablediff.dialects.target import Action
+from gossiper_tools.tablediff.errors import Cause, ConnectionLostError, TablesError
+from gossiper_tools.tablediff.iblt import U64
+from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
+from gossiper_tools.tablediff.writing import UNRESOLVED, Batch, Writer
+
+#: The maximum number of passes. Only a chain of cascading references that cannot be suspended needs many.
+_PASSES_MAX: Final = 100
+#: The maximum number of rows in a joint transaction. Their keys are kept in memory, and they are locked together.
+_JOINT_ROWS_MAX: Final = 1_000_000
+
+
+class Applier:
+    """Applies the changes of ``jobs`` to the database with the index ``side``."""
+
+    def __init__(self, jobs: Sequence[TableJob], side: int) -> None:
+        self._side = side
+        self._jobs = sort_parents_first(jobs, side)
+        self._job_by_target = {job.targets[side]: job for job in self._jobs}
+        self._change_sets = {job: job.change_sets[side] for job in self._jobs}
+        self._writer = Writer(self._record_commit)
+
+    def apply(self) -> None:
+        """Write every row that can be written, and record in its job why the others cannot."""
+        for _ in range(_PASSES_MAX):
+            initial_count = self._count_pending()
+            self._run_pass()
+            if initial_count / 2 < self._count_pending() <= _JOINT_ROWS_MAX:
+                self._run_joint_transaction()
+            if self._count_pending() in (0, initial_count):
+                return
+
+    def _count_pending(self) -> int:
+        return sum(len(changes.keys) for job, changes in self._change_sets.items() if job.error is None)
+
+    def _run_pass(self) -> None:
+        for job in reversed(self._jobs):
+            self._write_table(job, self._change_sets[job].delete_keys)
+        for job in self._jobs:
+            self._write_table(job, self._change_sets[job].upsert_keys)
+        self._keep_retryable_rows()
+
+    def _write_table(self, job: TableJob, keys: U64) -> None:
+        if job.error is None:
+            started_at = time.monotonic()
+            with job.catch_errors():
+                for batch in job.build_batches(self._side, keys):
+                    self._write([batch], is_joint=False)
+            job.writing_seconds += time.monotonic() - started_at
+
+    def _run_joint_transaction(self) -> None:
+        jobs = [job for job in self._jobs if job.error is None and len(self._change_sets[job].keys)]
+        started_at = time.monotonic()
+        try:
+            with ExitStack() as stack:
+                batches = [
+                    batch for job in jobs for batch in job.build_batches(self._side, self._change_sets[job].keys, stack)
+                ]
+                if batches:
+                    self._write(batches, is_joint=True)
+        except ConnectionLostError:
+            raise
+        except TablesError as error:
+            for job in jobs:
+                with job.catch_errors():
+                    raise error  # noqa: TRY201 - Each job records the same error.
+        for job in jobs:
+            job.writing_seconds += (time.monotonic() - started_at) / len(jobs)
+        self._keep_retryable_rows()
+
+    def _write(self, batches: Sequence[Batch], *, is_joint: bool) -> None:
+        self._job_by_target[batches[0].target].pair.connections.raise_if_cancelled()
+        for (target, key), rejection in self._writer.write(batches, is_joint=is_joint).items():
+            rejections = self._job_by_target[target].rejections
+            if rejection is not UNRESOLVED or key not in rejections:  # An earlier reason is more specific.
+                rejections[key] = rejection
+
+    def _keep_retryable_rows(self) -> None:
+        for job, changes in self._change_sets.items():
+            retryable = [key for key, item in job.rejections.items() if item.cause in (Cause.REFERENCE, Cause.UNIQUE)]
+            self._change_sets[job] = changes.exclude_keys(np.setdiff1d(changes.keys, np.array(retryable, np.uint64)))
+
+    def _record_commit(self, batches: Sequence[Batch], is_confirmed: bool) -> None:
+        for job in self._jobs:
+            job.unconfirmed_count = 0
+        for batch in batches:
+            job = self._job_by_target[batch.target]
+            if not is_confirmed:
+                job.unconfirmed_count += len(batch.changes)
+                continue
+            job.counts[Action.UPDATE if batch.action is Action.REINSERT else batch.action] += len(batch.changes)
+            for change in batch.changes if job.rejections else ():
+                job.rejections.pop(change.key, None)

@@ -1,0 +1,231 @@
+"""Finds the pairs of tables that the user asked for, and applies the column options to each pair."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from gossiper_tools.tablediff.comparison import TablePair
+from gossiper_tools.tablediff.connections import DatabasePair
+from gossiper_tools.tablediff.errors import ConnectionLostError, TableRejectedError, TablesError
+from gossiper_tools.tablediff.names import TableName, find_name, match_names
+from gossiper_tools.tablediff.schema import ColumnOptions, Table, create_selections
+
+#: A name that is the same in both databases, or the names in A and in B.
+NameSpec = str | tuple[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class TableRequest:
+    """A pair of tables to compare."""
+
+    label: str
+    """The name by which results and messages refer to the pair."""
+    names: tuple[TableName | str, ...]
+    """The table in A and in B, either resolved or as the user spelled it."""
+    options: ColumnOptions
+    problem: str | None = None
+    """The reason why the pair cannot be compared, if that is already known."""
+
+    def describe(self, connections: DatabasePair) -> tuple[Table, Table]:
+        """Return the descriptions of both tables.
+
+        Raises:
+            TableRejectedError: A table is missing or cannot be read.
+        """
+        if self.problem:
+            raise TableRejectedError(self.problem)
+        first, second = (
+            database.describe(database.resolve(name) if isinstance(name, str) else name)
+            for database, name in zip(connections.databases, self.names, strict=True)
+        )
+        return first, second
+
+    def open(self, connections: DatabasePair, where: str | None) -> TablePair:
+        """Read the schema of both tables, and return a :class:`TablePair` for comparing them."""
+        first, second = connections.databases
+        use_native_hash = bool(first.native_hash_id) and first.native_hash_id == second.native_hash_id
+        selections = create_selections(
+            self.describe(connections), self.options, where=where, use_native_hash=use_native_hash
+        )
+        return TablePair(connections, selections)
+
+
+def create_column_options(
+    *, key: Sequence[str], columns: Sequence[str], exclude_columns: Sequence[str], column_map: Mapping[str, str] | None
+) -> ColumnOptions:
+    """Return the column arguments of the public functions as one object.
+
+    Raises:
+        TypeError: A single string was given instead of a list of names.
+    """
+    for argument, names in (("key", key), ("columns", columns), ("exclude_columns", exclude_columns)):
+        if isinstance(names, str):
+            raise TypeError(f"{argument} must be a list of column names, got the string {names!r}")
+    return ColumnOptions(key, columns, exclude_columns, column_map or {})
+
+
+def plan_tables(
+    connections: DatabasePair,
+    options: ColumnOptions,
+    tables: Sequence[NameSpec] = (),
+    *,
+    schema: NameSpec | None = None,
+    exclude_tables: Collection[str] = (),
+    table_map: Mapping[str, str] | None = None,
+) -> list[TableRequest]:
+    """Return a request for each of ``tables``, or for each table of ``schema`` if ``tables`` is empty.
+
+    Raises:
+        TablesError: There are no tables, or an excluded or mapped table or a column option matches nothing.
+        TypeError: A single string was given instead of a list of names.
+        ValueError: ``tables`` was combined with ``schema`` or ``table_map``.
+    """
+    for argument, value in (("tables", tables), ("exclude_tables", exclude_tables)):
+        if isinstance(value, str):
+            raise TypeError(f"{argument} must be a list of table names, got the string {value!r}")
+    if tables and schema:
+        raise ValueError("tables and schema cannot be combined; qualify each table with its schema instead")
+    if tables and table_map:
+        raise ValueError("tables and table_map cannot be combined; list a renamed table as a pair of names instead")
+    if tables:
+        requests = [TableRequest(_split(spec)[0], _split(spec), options) for spec in dict.fromkeys(tables)]
+    else:
+        requests = _list_schema(
+            connections, (None, None) if schema is None else _split(schema), table_map or {}, options
+        )
+    for name in exclude_tables:
+        labels = {
+            spelling: request.label for request in requests for spelling in (request.label, *_list_names(request))
+        }
+        if (match := find_name(name, labels)) is None:
+            raise TablesError(f"cannot exclude the table {name}, because it is not among the selected tables")
+        requests = [request for request in requests if request.label != labels[match]]
+    if not requests:
+        raise TablesError("all tables are excluded")
+    return _scope_options(connections, requests, options)
+
+
+def _split(spec: NameSpec) -> tuple[str, str]:
+    return (spec, spec) if isinstance(spec, str) else spec
+
+
+def _list_names(request: TableRequest) -> list[str]:
+    return [name if isinstance(name, str) else name.name for name in request.names]
+
+
+def _list_schema(
+    connections: DatabasePair, schemas: Sequence[str | None], table_map: Mapping[str, str], options: ColumnOptions
+) -> list[TableRequest]:
+    databases = connections.databases
+    tables = [
+        {table.name: table for table in database.list_tables(schema)}
+        for database, schema in zip(databases, schemas, strict=True)
+    ]
+    if not any(tables):
+        raise TablesError(
+            f"no tables found in {f'schema {schemas[0]} of ' if schemas[0] else ''}{databases[0].display_name}"
+        )
+    requests = []
+    pairs = list(match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables)))
+    has_schemas = any(database.engine != "sqlite" for database in databases)
+    suggests_schema = has_schemas and all(None in names for names in pairs)
+    for names in pairs:
+        found = tuple(tables[side][name] for side, name in enumerate(names) if name is not None)
+        label, problem = str(found[0]) if schemas[0] else found[0].name, None
+        if None in names:
+            hint = "if the tables are in another schema, use --schema A=B; otherwise " if suggests_schema else ""
+            problem = (
+                f"the table does not exist in {databases[names.index(None)].display_name}; {hint}name its counterpart"
+                " with --map-table A=B, or skip it with --exclude-table"
+            )
+        requests.append(TableRequest(label, found, options, problem))
+    requests.sort(key=lambda request: request.label)
+    for database, schema, label in zip(databases, schemas, "AB", strict=True):
+        if database.may_hide_tables(schema):
+            problem = (
+                f"{database.display_name} hides the tables that this user may not read, and they were not compared;"
+                " grant SELECT on the whole database, or list the tables with --table"
+            )
+            requests.append(TableRequest(f"hidden tables in {label}", (), options, problem))
+    return requests
+
+
+def _resolve_table_map(table_map: Mapping[str, str], tables: Sequence[Collection[str]]) -> dict[str, str]:
+    """Return ``table_map`` with each name spelled as it is in ``tables``, which lists the tables of A and of B.
+
+    Raises:
+        TablesError: A table does not exist, or is mapped twice.
+    """
+    resolved: tuple[list[str], list[str]] = ([], [])
+    for pair in table_map.items():
+        for side, name in enumerate(pair):
+            if (match := find_name(name, tables[side])) is None:
+                raise TablesError(f"cannot map the table {name}, because it is not among the tables of {'AB'[side]}")
+            if match in resolved[side]:
+                raise TablesError(f"the table {match} of {'AB'[side]} is mapped twice")
+            resolved[side].append(match)
+    return dict(zip(*resolved, strict=True))
+
+
+def _scope_options(
+    connections: DatabasePair, requests: Sequence[TableRequest], options: ColumnOptions
+) -> list[TableRequest]:
+    """Return the requests, each with the column names that apply to it.
+
+    ``table.column`` applies to that table only. An unqualified column that is excluded or mapped applies to the tables
+    that have it.
+
+    Raises:
+        TablesError: No table has a column that is excluded or mapped.
+    """
+
+    def strip_table(name: str, request: TableRequest) -> str | None:
+        prefixes = (f"{table}." for table in (request.label, *_list_names(request)))
+        return next((name[len(prefix) :] for prefix in prefixes if name.casefold().startswith(prefix.casefold())), None)
+
+    all_names = {*options.key, *options.columns, *options.exclude_columns, *options.column_map}
+    qualified = {name for name in all_names if any(strip_table(name, request) for request in requests)}
+    optional = {*options.exclude_columns, *options.column_map} - qualified if len(requests) > 1 else set()
+    unused, scoped_requests = set(optional), []
+    for request in requests:
+        present = _find_present_columns(connections, request, optional, options) if optional else set()
+        unused -= present
+        scoped = {name: strip_table(name, request) if name in qualified else name for name in all_names}
+        own = {name: column for name, column in scoped.items() if column and (name not in optional or name in present)}
+        key, columns, excluded = (
+            [own[name] for name in names if name in own]
+            for names in (options.key, options.columns, options.exclude_columns)
+        )
+        column_map = {
+            own[name]: strip_table(other, request) or other for name, other in options.column_map.items() if name in own
+        }
+        # A table for which no column is listed is compared in full.
+        scoped_requests.append(replace(request, options=ColumnOptions(key, columns, excluded, column_map)))
+    if unused:
+        raise TablesError(f"no table has the column {min(unused)}")
+    return scoped_requests
+
+
+def _find_present_columns(
+    connections: DatabasePair, request: TableRequest, names: Collection[str], options: ColumnOptions
+) -> set[str]:
+    """Return those of ``names`` that the tables have. A mapping applies only if both of its columns exist."""
+    try:
+        first, second = (
+            {column.name.casefold() for column in table.columns} for table in request.describe(connections)
+        )
+    except ConnectionLostError:
+        raise
+    except TablesError:
+        return set()  # The error is reported when the table is compared.
+    finally:
+        with suppress(ConnectionLostError):
+            connections.refresh()
+    return {
+        name
+        for name in names
+        if (name in options.exclude_columns and name.casefold() in first | second)
+        or (name.casefold() in first and options.column_map.get(name, "").casefold() in second)
+    }

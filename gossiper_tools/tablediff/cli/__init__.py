@@ -1,0 +1,1 @@
+"""Implements the ``tablediff`` command, which compares and repairs SQL tables."""

@@ -1,0 +1,141 @@
+"""Defines the ``tablediff`` command group and its ``compare`` subcommand."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from gossiper_tools.tablediff.api import compare_table
+from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
+from gossiper_tools.tablediff.cli.options import check_table_options, selection_options, table_options, throttle_option
+from gossiper_tools.tablediff.cli.output import (
+    WRITER_FACTORIES,
+    choose_exit_status,
+    report_table_error,
+    show_progress,
+    write_text,
+)
+from gossiper_tools.tablediff.cli.process import run
+from gossiper_tools.tablediff.cli.repair import repair_tables
+from gossiper_tools.tablediff.cli.watch import watch_tables
+from gossiper_tools.tablediff.connections import open_databases
+from gossiper_tools.tablediff.errors import ConnectionLostError, TablesError
+from peerkit.cli import CommandGroup, format_examples
+
+#: The number of differing rows per table that the text output shows by default.
+DEFAULT_ROWS_SHOWN: Final = 10
+
+_EPILOG: Final = """\b
+Database URLs:
+  postgresql://user:password@host:5432/database
+  mysql://user:password@host:3306/database    also for MariaDB
+  sqlite:///relative.db   sqlite:////absolute.db
+  PostgreSQL passwords can also come from PGPASSWORD or ~/.pgpass.
+
+\b
+Exit status:
+  0    all rows are equal
+  1    failure, such as an unreachable database or an unsupported table
+  2    invalid usage
+  3    rows differ
+  4    some tables could not be compared, and rows may differ in the others
+
+\b
+Examples:
+  A=postgresql://reader@db1/shop B=postgresql://reader@db2/shop
+  tablediff compare $A $B --table orders
+  tablediff compare $A $B --table orders --where "updated_at > '2026-01-01'"
+  tablediff compare $A $B                                 # all tables
+  tablediff compare $A sqlite:///cache.db --table orders --columns name
+  tablediff compare $A $B --table Client=customers --map-column Tel=phone
+  tablediff compare $A $B --table sales_view --key day,shop
+  tablediff compare $A $B --output json | jq .changed
+"""
+
+
+@click.group(
+    cls=CommandGroup,
+    epilog=format_examples(
+        "tablediff compare sqlite:///a.db sqlite:///b.db --table orders",
+        "tablediff repair sqlite:///a.db sqlite:///b.db --table orders --source A",
+        "tablediff compare --help     # shows the database URL formats",
+    ),
+)
+@click.version_option(package_name="gossiper")
+def tablediff() -> None:
+    """Find and repair the rows that differ between two databases."""
+
+
+@tablediff.command("compare", epilog=_EPILOG, short_help="Find the rows that differ.")
+@table_options
+@selection_options
+@throttle_option
+@click.option(
+    "--rows",
+    "rows_max",
+    type=click.IntRange(0),
+    metavar="N",
+    help=f"Show at most N differing rows per table.  [default: {DEFAULT_ROWS_SHOWN} for text, all for json and csv]",
+)
+@click.option(
+    "--output", type=click.Choice(["text", *WRITER_FACTORIES]), default="text", show_default=True, help="Output format."
+)
+def compare_tables(
+    url_a: str,
+    url_b: str,
+    *,
+    tables: Sequence[NameSpec],
+    schema: NameSpec | None,
+    exclude_tables: Sequence[str],
+    table_map: Mapping[str, str],
+    where: str | None,
+    allow: Sequence[str],
+    lag_seconds: float,
+    throttle: float,
+    rows_max: int | None,
+    output: str,
+    **column_options: Any,
+) -> int:
+    """Find the rows that differ between two databases, A and B, without modifying either.
+
+    Only read privileges are required, and a hot standby works too. Each table is scanned once, and the segments that
+    differ are read a second time. About 70 bytes are transferred per differing row.
+    """  # noqa: DOC201, DOC501 - This docstring is the --help text.
+    check_table_options(tables, schema, table_map)
+    if rows_max is None and output == "text":
+        rows_max = DEFAULT_ROWS_SHOWN
+    write = write_text if output == "text" else WRITER_FACTORIES[output]()
+    failure_count, has_differences = 0, False
+    with open_databases((url_a, url_b), allow=allow) as connections:
+        options = create_column_options(**column_options)
+        requests = plan_tables(
+            connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
+        )
+        for request in requests:
+            try:
+                with show_progress(partial("comparing {}".format, request.label)):
+                    result, rows = compare_table(
+                        connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
+                    )
+                write(result, rows)
+                has_differences = has_differences or not result.equal
+            except ConnectionLostError:
+                raise
+            except TablesError as error:
+                report_table_error(request.label, str(error), output)
+                failure_count += 1
+            if request is not requests[-1]:
+                connections.refresh()  # Release the locks on this table.
+    return choose_exit_status(len(requests), failure_count, has_differences=has_differences)
+
+
+tablediff.add_command(repair_tables)
+tablediff.add_command(watch_tables)
+
+
+def main(args: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    return run(tablediff, args)

@@ -1,0 +1,299 @@
+"""Finds the rows that differ between two tables by comparing totals, then segments, then the rows in those segments.
+
+Repair also builds on this module: :class:`TablePair` identifies the differing rows and fetches their values.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from math import log1p
+from typing import Final, TypeVar
+
+import numpy as np
+
+from gossiper_tools.tablediff.connections import DatabasePair
+from gossiper_tools.tablediff.dialects.base import Database, batch_keys
+from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout, TableDifference
+from gossiper_tools.tablediff.errors import ReadInterruptedError, TableRejectedError
+from gossiper_tools.tablediff.iblt import CELL_DTYPE, CELL_INDEX_BITS, SUBTABLES, U64, Iblt, choose_subtable_size
+from gossiper_tools.tablediff.schema import Selection, has_canonical_text
+from gossiper_tools.tablediff.values import Row, find_differing_fields, normalize_row
+
+T = TypeVar("T")
+
+#: The size of one row in a listing: an 8-byte digest and an 8-byte key.
+ELEMENT_BYTES: Final = 16
+#: The minimum ratio of listing size to IBLT size at which the IBLT is used. A database takes three times as long
+#: to build an IBLT as to list the rows.
+LISTING_SIZE_RATIO_MIN: Final = 8
+#: The target number of rows per listing. Long listings are split because receiving one needs four times its size in
+#: memory.
+ROWS_PER_LISTING: Final = 400_000
+#: The maximum number of queries that a listing is split into. Without an integer key, each one is a full table scan.
+LISTINGS_MAX: Final = 8
+#: The distance between the segments that are sampled to estimate the difference when every segment differs.
+SAMPLE_STRIDE: Final = 64
+#: The number of times that constantly changing rows are rechecked before they are reported as unsettled.
+RECHECKS_MAX: Final = 5
+#: The maximum number of times that the key range is halved after interrupted reads, which gives 1,024 ranges.
+RANGE_HALVINGS_MAX: Final = 10
+#: The number of times that an interrupted read is repeated if its key range cannot be halved.
+RETRIES_MAX: Final = 2
+#: The target duration of each burst of a throttled scan.
+THROTTLED_SCAN_SECONDS: Final = 0.5
+
+
+class TablePair:
+    """Two copies of a table in different databases, which are queried concurrently from separate threads.
+
+    Attributes:
+        counts: The number of rows scanned so far in each table.
+    """
+
+    def __init__(self, connections: DatabasePair, selections: tuple[Selection, Selection]) -> None:
+        self.connections: Final = connections
+        self.databases: Final = connections.databases
+        self.selections: Final = selections
+        self.counts = (0, 0)
+
+    def check_keys(self) -> None:
+        """Raise :class:`TableRejectedError` if the key does not identify every selected row of both tables."""
+        self._run_on_both(lambda database, selection: database.check_key(selection))
+
+    def find_difference(self, throttle: float = 1.0) -> TableDifference:
+        """Return the current difference between the two tables, found by scanning both.
+
+        Args:
+            throttle: The fraction of the time that the databases spend scanning. A value below 1 needs an integer key.
+
+        Raises:
+            TableRejectedError: ``throttle`` is below 1 and the key is not a single integer column.
+            ReadInterruptedError: A database interrupted the scan even at the smallest key range.
+        """
+        if throttle < 1.0 and not self.selections[0].has_integer_key:
+            raise TableRejectedError(
+                f"cannot throttle the scan of {self.selections[0].table.name} because its key is not a single integer"
+                " column; compare it without --throttle"
+            )
+        if throttle == 1.0 and (difference := self._diff_locally()) is not None:
+            return difference
+        self.counts, retries = (0, 0), 0
+        bounds = self._fetch_key_bounds()
+        first, last = bounds or (0, 0)
+        width_min = max(1, (last - first) >> RANGE_HALVINGS_MAX)
+        width = width_min if throttle < 1.0 else last - first + 1
+        differences = []
+        while first <= last:
+            started_at = time.monotonic()
+            key_range = (first, min(last, first + width - 1))
+            try:
+                differences.append(
+                    self.scan(SegmentLayout(bounds and key_range, covers_table=key_range == (bounds or key_range)))
+                )
+            except ReadInterruptedError as error:
+                retries += width <= width_min
+                if retries > RETRIES_MAX:
+                    raise ReadInterruptedError(
+                        f"{error}; the scan cannot be split into smaller key ranges, so increase the statement timeout,"
+                        " or retry when the table is not being altered"
+                    ) from error
+                width = max(width_min, width // 2)
+                self.connections.refresh()
+                continue
+            first += width
+            if throttle < 1.0:
+                scan_seconds = time.monotonic() - started_at
+                width = width * 2 if scan_seconds < THROTTLED_SCAN_SECONDS else max(1, width // 2)
+                self.connections.pause(scan_seconds * (1.0 / throttle - 1.0))
+        return TableDifference.union(differences)
+
+    def settle(self, difference: TableDifference, lag_seconds: float) -> tuple[TableDifference, U64]:
+        """Recheck the differing rows after waiting ``lag_seconds`` for replication to catch up.
+
+        Returns:
+            The confirmed difference, and the keys of the rows that differed at every check but changed between checks.
+        """
+        stable_differences: list[TableDifference] = []
+        for _ in range(RECHECKS_MAX):
+            if not len(difference.keys):
+                break
+            self.connections.pause(lag_seconds)
+            rechecks = [
+                self._recheck(part)
+                for part in difference.split_by_keys(batch_keys(self.selections[0], difference.keys))
+            ]
+            stable_differences.extend(stable for stable, _ in rechecks)
+            difference = TableDifference.union(unstable for _, unstable in rechecks)
+        return self._drop_false_positives(TableDifference.union(stable_differences)), difference.keys
+
+    def fetch_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
+        """Yield ``(key, first_row, second_row)`` for each of ``keys``. A missing row is None."""
+        for batch in batch_keys(self.selections[0], keys):
+            with ExitStack() as stack:
+                spools = self._run_on_both(
+                    lambda database, selection, batch=batch, stack=stack: stack.enter_context(  # type: ignore[misc]
+                        database.fetch_rows(selection, batch)
+                    )
+                )
+                for key in batch.tolist():
+                    first, second = (spool.load(key) if key in spool else None for spool in spools)
+                    yield key, first, second
+
+    def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
+        """Yield the results of :meth:`fetch_rows` for the rows that still differ."""
+        for key, first, second in self.fetch_rows(keys):
+            if first is None or second is None:
+                if first is not second:
+                    yield key, first, second
+            elif find_differing_fields(first, second, self.selections[0].fields):
+                yield key, first, second
+
+    def without_filter(self) -> TablePair:
+        """Return a pair that selects all rows of the same tables."""
+        first, second = (replace(selection, where=None) for selection in self.selections)
+        return TablePair(self.connections, (first, second))
+
+    def scan(self, layout: SegmentLayout) -> TableDifference:
+        """Return the difference in the key range of ``layout``.
+
+        After one full scan, the segments whose digests differ are read again. If the result does not account for the
+        totals, for example because of a digest collision, all segments are read again.
+
+        Raises:
+            ReadInterruptedError: The reads are inconsistent, because a table without snapshots was modified.
+        """
+        totals = self._run_on_both(lambda database, selection: database.scan(selection, layout))
+        difference = TableDifference.union([]) if totals[0] == totals[1] else self._locate_difference(layout, totals)
+        if not difference.accounts_for(*totals):
+            raise ReadInterruptedError(
+                f"{self.selections[0].table.name} returned different rows in the same transaction"
+            )
+        self.counts = (self.counts[0] + totals[0][0], self.counts[1] + totals[1][0])
+        return difference
+
+    def _diff_locally(self) -> TableDifference | None:
+        (first, second), selections = self.databases, self.selections
+        (result,) = self.connections.run_concurrently(
+            [partial(first.diff_locally, selections[0], second, selections[1])]
+        )
+        if result is None:
+            return None
+        self.counts = result[0]
+        return TableDifference.from_elements(*result[1:])
+
+    def _locate_difference(self, layout: SegmentLayout, totals: Sequence[tuple[int, int]]) -> TableDifference:
+        row_count = max(count for count, _ in totals)
+        first, second = self._run_on_both(
+            lambda database, _: np.frombuffer(database.fetch_segment_digests(), (np.uint8, SEGMENT_DIGEST_BYTES))
+        )
+        difference = self._diff_segments(layout, np.flatnonzero((first != second).any(axis=1)).tolist(), row_count)
+        # A segment digest collision hides a difference in about one in a million comparisons.
+        if not difference.accounts_for(*totals):
+            difference = self._diff_segments(layout, range(SEGMENTS), row_count)
+        return difference
+
+    def _fetch_key_bounds(self) -> tuple[int, int] | None:
+        """Return the lowest and the highest integer key of both tables, or None if there are no integer keys."""
+        if not self.selections[0].has_integer_key:
+            return None
+        bounds = [
+            bound
+            for bound in self._run_on_both(lambda database, selection: database.fetch_key_bounds(selection))
+            if bound is not None
+        ]
+        return (min(first for first, _ in bounds), max(last for _, last in bounds)) if bounds else None
+
+    def _recheck(self, difference: TableDifference) -> tuple[TableDifference, TableDifference]:
+        keys = difference.keys
+        totals = self._run_on_both(lambda database, selection: database.fetch_totals(selection, keys))
+        if totals == (difference.first.totals, difference.second.totals):
+            return difference, TableDifference.union([])
+        return difference.split_by_stability(
+            TableDifference.from_elements(
+                *self._run_on_both(lambda database, selection: database.fetch_elements_by_key(selection, keys))
+            )
+        )
+
+    def _drop_false_positives(self, difference: TableDifference) -> TableDifference:
+        """Return ``difference`` without the rows that differ only in formatting."""
+        if has_canonical_text(self.selections):
+            return difference
+        first, second = (replace(selection, fields=selection.key) for selection in self.selections)
+        if first.key and has_canonical_text((first, second)):
+            changed = difference.changed
+            differing = np.fromiter((key for key, _, _ in self.fetch_differing_rows(changed)), np.uint64)
+            return difference.exclude_keys(np.setdiff1d(changed, differing))
+        # Formatting also affects the keys, so equal rows are paired by their content.
+        contents: tuple[dict[int, bytes], ...] = ({}, {})
+        for key, *rows in self.fetch_rows(difference.keys):
+            for side, row in enumerate(rows):
+                if row is not None:
+                    contents[side][key] = sha256(
+                        ascii(normalize_row(row, self.selections[side].fields)).encode()
+                    ).digest()
+        common = Counter(contents[0].values()) & Counter(contents[1].values())
+        sides = []
+        for elements, content_by_key in zip((difference.first, difference.second), contents, strict=True):
+            unpaired, is_kept = common.copy(), []
+            for key in elements.keys.tolist():
+                unpaired[content := content_by_key.get(key, b"")] -= 1
+                is_kept.append(unpaired[content] < 0)
+            sides.append(elements.take(np.array(is_kept, np.bool_)))
+        return TableDifference(*sides)
+
+    def _diff_segments(self, layout: SegmentLayout, segments: Sequence[int], total_count: int) -> TableDifference:
+        """Diff ``segments`` with an IBLT that grows until it decodes, or with a row listing if that is cheaper."""
+        if not segments:
+            return TableDifference.union([])
+        row_count, size = total_count, choose_subtable_size(self._estimate_elements(layout, segments))
+        while (
+            LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * row_count
+            and size < 1 << CELL_INDEX_BITS
+        ):
+            row_count, difference = self._fetch_iblt_difference(layout, segments, size)
+            if (decoded := difference.decode()) is not None:
+                return TableDifference(*decoded)
+            size = max(2 * size, choose_subtable_size(1.2 * difference.estimate_difference()))
+        listing_count = min(LISTINGS_MAX, 1 + total_count * len(segments) // (SEGMENTS * ROWS_PER_LISTING))
+        return TableDifference.union(
+            self._diff_by_listing(layout, chunk.tolist())
+            for chunk in np.array_split(segments, listing_count)
+            if len(chunk)
+        )
+
+    def _diff_by_listing(self, layout: SegmentLayout, segments: Sequence[int]) -> TableDifference:
+        return TableDifference.from_elements(
+            *self._run_on_both(lambda database, selection: database.fetch_elements(selection, layout, segments))
+        )
+
+    def _estimate_elements(self, layout: SegmentLayout, segments: Sequence[int]) -> float:
+        """Estimate the number of differing elements in ``segments``. A changed row counts as two elements."""
+        if len(segments) < SEGMENTS:
+            # Assume that the rows are scattered uniformly, and infer their number from the share of segments they hit.
+            return -2.0 * SEGMENTS * log1p(-len(segments) / SEGMENTS)
+        sample = range(0, SEGMENTS, SAMPLE_STRIDE)
+        return (
+            SAMPLE_STRIDE
+            * self._fetch_iblt_difference(layout, sample, choose_subtable_size(0))[1].estimate_difference()
+        )
+
+    def _fetch_iblt_difference(self, layout: SegmentLayout, segments: Sequence[int], size: int) -> tuple[int, Iblt]:
+        """Return the larger of the two row counts in ``segments``, and the difference of the two IBLTs."""
+        (first_count, first), (second_count, second) = self._run_on_both(
+            lambda database, selection: database.build_iblt(selection, layout, segments, size)
+        )
+        return max(first_count, second_count), first.subtract(second)
+
+    def _run_on_both(self, operation: Callable[[Database, Selection], T]) -> tuple[T, T]:
+        """Run ``operation`` on both databases concurrently."""
+        first, second = self.connections.run_concurrently(
+            [partial(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)],
+            [selection.table for selection in self.selections],
+        )
+        return first, second

@@ -1,0 +1,208 @@
+"""Writes to SQLite tables. No row locks are needed, because SQLite allows only one writer at a time.
+
+SQLite cannot disable triggers, so they are dropped and recreated within the transaction, which no other connection can
+observe. Triggers that maintain a virtual table, such as a full-text index, are left in place.
+"""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any, Final
+
+from gossiper_tools.tablediff.dialects.sqlite.database import Sqlite
+from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest, quote_value
+from gossiper_tools.tablediff.errors import DatabaseError, ReadInterruptedError, Risk, TableRejectedError
+from gossiper_tools.tablediff.names import TableName
+from gossiper_tools.tablediff.schema import Field, Kind
+from gossiper_tools.tablediff.values import (
+    DYNAMIC_PARSERS,
+    Converter,
+    Invalid,
+    choose_time_format,
+    choose_uuid_format,
+    format_number,
+)
+
+#: A foreign key that names no parent column references the parent's primary key.
+_FOREIGN_KEYS_QUERY: Final = """select f.id, child.name, coalesce(parent.name, f."table"), c.name, p.name
+    from sqlite_schema child join pragma_foreign_key_list(child.name) f
+    join pragma_table_xinfo(child.name) c on c.name = f."from" collate nocase
+    left join sqlite_schema parent on parent.type = 'table' and parent.name = f."table" collate nocase
+    left join pragma_table_xinfo(parent.name) p on iif(f."to" is null, p.pk = f.seq + 1, p.name = f."to" collate nocase)
+    where child.type = 'table' and ? in (child.name, parent.name) order by f.seq"""
+
+
+def create_target(request: WriteRequest) -> Target:
+    """Inspect an SQLite table for writing."""
+    return _SqliteTarget(request)
+
+
+class _SqliteTarget(Target):
+    """An SQLite table. ``OR ABORT`` overrides an ``ON CONFLICT`` clause that would replace or ignore rows."""
+
+    row_lock_clause = ""
+    insert_verb = "insert or abort"
+    update_verb = "update or abort"
+    script_hint = "sqlite3 -bail DATABASE < FILE"
+
+    def inspect(self) -> None:
+        assert isinstance(self.database, Sqlite)  # noqa: S101 - This only narrows the type.
+        self._file, name = self.database, self.table.name
+        ((self._encoding,),) = self.database.execute("pragma encoding")
+        columns: dict[tuple[int, str, str], list[tuple[str, str]]] = {}
+        for number, child, parent, *pair in self.database.execute(_FOREIGN_KEYS_QUERY, (name.name,)):
+            if pair[1] is None:
+                raise TableRejectedError(
+                    f"a foreign key of {child} references a column of {parent} that does not exist, so it cannot be"
+                    " checked; correct the schema"
+                )
+            columns.setdefault((number, child, parent), []).append((pair[0], pair[1]))
+        for (_, child, parent), pairs in columns.items():
+            child_columns, parent_columns = zip(*pairs, strict=True)
+            foreign_key = ForeignKey(
+                TableName("main", child), child_columns, TableName("main", parent), parent_columns, cascades=False
+            )
+            self.outgoing += [foreign_key] * (child == name.name)
+            self.incoming += [foreign_key] * (parent == name.name)
+        self._index_triggers: set[str] = set()
+        self._index_triggers = self._find_index_triggers()
+        self._suspended_triggers = self._list_suspended_triggers()
+        self.note_suspended_triggers([trigger for trigger, _ in self._suspended_triggers])
+
+    def _find_index_triggers(self) -> set[str]:
+        """Return the triggers that write to a virtual table, and must therefore fire."""
+        triggers = {trigger for trigger, _ in self._list_suspended_triggers()}
+        virtual_tables = {
+            name for (name,) in self.database.execute("select name from pragma_table_list where type = 'virtual'")
+        }
+        if not triggers or not virtual_tables:
+            return set()
+        table, fields = self.table.sql_name, (*self.fields, *self.kept_fields)
+        assignments = ", ".join(f"{self.database.quote(field.name)} = null" for field in fields)
+        writes: list[tuple[str, str]] = []
+        try:
+            for statement in (
+                f"insert into {table} default values",
+                f"update {table} set {assignments}",
+                f"delete from {table}",
+            ):
+                writes += self._file.list_written_tables(statement)
+        except ReadInterruptedError:
+            raise
+        except DatabaseError as error:
+            self.require(Risk.TRIGGERS, f"its triggers may maintain a virtual table, but cannot run here ({error})")
+            return set()
+        index_triggers = {trigger for trigger, written in writes if written in virtual_tables} & triggers
+        if mixed := sorted({trigger for trigger, written in writes if written not in virtual_tables} & index_triggers):
+            self.require(
+                Risk.TRIGGERS,
+                f"the triggers {', '.join(mixed)} must fire to maintain an index, but also write to other tables",
+            )
+        return index_triggers
+
+    def _list_suspended_triggers(self) -> list[tuple[str, str]]:
+        """Return the name and the definition of each trigger that is dropped while rows are written.
+
+        Raises:
+            TableRejectedError: A definition is followed by further text, which a script would execute.
+        """
+        query = (
+            "select name, sql from sqlite_schema where type = 'trigger' and tbl_name = ? collate nocase order by rowid"
+        )
+        triggers = [
+            row for row in self.database.execute(query, (self.table.name.name,)) if row[0] not in self._index_triggers
+        ]
+        for name, sql in triggers:
+            if any(char == ";" and sqlite3.complete_statement(sql[: index + 1]) for index, char in enumerate(sql)):
+                raise TableRejectedError(f"the definition of the trigger {name} contains more than one statement")
+        return triggers
+
+    def is_enforcing(self, action: Action, *, is_joint: bool) -> bool:
+        del action, is_joint
+        return False
+
+    def render_setup(self, *, is_enforcing: bool, is_joint: bool) -> list[str]:
+        del is_enforcing, is_joint
+        self._suspended_triggers = self._list_suspended_triggers()
+        return [f"drop trigger {self.database.quote(name)}" for name, _ in self._suspended_triggers]
+
+    def render_teardown(self) -> list[str]:
+        return [sql for _, sql in self._suspended_triggers]
+
+    def make_encoder(self, field: Field) -> Converter:
+        """Return a function that stores a value in the form that the column's other values have.
+
+        Raises:
+            TableRejectedError: The column stores its values in an unknown form, such as Unix times.
+        """
+        if field.kind is Kind.DYNAMIC:
+            return lambda value: value
+        samples, type_ = self.fetch_samples(field.column), field.column.type
+        invalid = [raw for raw in samples if isinstance(DYNAMIC_PARSERS[field.kind](raw), Invalid)]
+        is_temporal = field.kind in (Kind.TIMESTAMP, Kind.DATE, Kind.TIME)
+        is_numeric_column = any(word in type_ for word in ("int", "real", "floa", "doub"))
+        if 2 * len(invalid) > len(samples) or (is_temporal and is_numeric_column and not samples):
+            content = f"values such as {quote_value(invalid[0])}" if invalid else f"{type_} values"
+            raise TableRejectedError(
+                f"column {field.name} of {self.table.name.name} holds {content}, so it is unknown in which form a"
+                f" {field.kind} value must be written; leave it out with --exclude-columns"
+            )
+        if field.kind is Kind.UUID:
+            return choose_uuid_format(
+                samples, "hex" if "(32)" in type_ else "bytes" if "blob" in type_ or "(16)" in type_ else "text"
+            )
+        if field.kind is Kind.NUMBER:
+            has_text_affinity = "int" not in type_ and any(word in type_ for word in ("char", "clob", "text"))
+            is_text = has_text_affinity or 2 * sum(isinstance(raw, str) for raw in samples) > len(samples)
+            return _encode_number_as_text if is_text else _encode_number
+        return choose_time_format(field.kind, samples) if is_temporal else lambda value: value
+
+    def render_literal(self, parameter: Any) -> str:
+        if isinstance(parameter, str):
+            if parameter.isprintable():
+                return "'" + parameter.replace("'", "''") + "'"
+            return f"cast(x'{parameter.encode(self._encoding, 'surrogateescape').hex()}' as text)"
+        if isinstance(parameter, bytes):
+            return f"x'{parameter.hex()}'"
+        return "null" if parameter is None else repr(parameter).replace("inf", "9e999")
+
+    def render_join(self, foreign_key: ForeignKey, parent_qualifier: str, child_qualifier: str) -> str:
+        """Return the join condition. A foreign key applies the parent's affinity and collation to the child's value."""
+        pairs = zip(foreign_key.parent_columns, foreign_key.columns, strict=True)
+        quote = self.database.quote
+        return " and ".join(
+            f"{parent_qualifier}{quote(parent)} = +{child_qualifier}{quote(child)}" for parent, child in pairs
+        )
+
+    def render_tuple_filter(
+        self, fields: Sequence[Field], rows: Sequence[Parameters], qualifier: str, parameters: list[Any]
+    ) -> str:
+        values = ", ".join(f"({', '.join(self.database.bind(value, parameters) for value in row)})" for row in rows)
+        return f"({self.render_columns(fields, qualifier)}) in (select * from (values {values}))"
+
+    def execute_rows(self, action: Action, fields: Sequence[Field], rows: Sequence[Parameters]) -> int:
+        return self._file.execute_writes(self.build_row_statements(action, fields, rows))
+
+    def render_script_frame(self) -> tuple[list[str], list[str]]:
+        return ["pragma foreign_keys = off", "begin immediate"], ["commit"]
+
+
+def _encode_number(value: Any) -> int | float | str:
+    """Return an integer or a float if SQLite can store the number exactly as one, and a string otherwise."""
+    if isinstance(value, Decimal) and value.is_finite():
+        if value == value.to_integral_value() and -(2**63) <= value < 2**63:
+            return int(value)
+        if format_number(float(value)) != format_number(value):
+            return format(value, "f")
+    if isinstance(value, int):
+        return value
+    if math.isnan(value):
+        raise ValueError("SQLite would store NULL")
+    return float(value)
+
+
+def _encode_number_as_text(value: Any) -> str:
+    return format(value, "f") if isinstance(value, Decimal) else format_number(value)

@@ -1,0 +1,207 @@
+"""Compares and repairs random pairs of real databases, and checks the results against an independent oracle.
+
+``TABLE_EXAMPLES`` sets the number of examples, and ``TABLE_SEED`` sets the first seed. A failure prints both schemas,
+their rows, and the command that repeats it.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import product
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from differential import oracle
+from differential.databases import AUDIT_TABLE, DRIVER_ERRORS, Database, Servers, list_triggers, open_databases
+from differential.generator import SOURCE, TARGET, Generator, Table, choose_engines
+from differential.oracle import Expectation, Snapshot, diff_rows, parse_key, take_snapshot
+from sql_servers import SqlServer
+
+from gossiper_tools.tablediff import TableRepair, compare, repair_schema
+
+FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
+SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
+#: The number of unrepaired rows that a result names.
+UNREPAIRED_ROWS_MAX: Final = 20
+
+
+@pytest.fixture(scope="module")
+def servers(postgresql: SqlServer, mariadb: SqlServer) -> Iterator[Servers]:
+    with ExitStack() as stack:
+        yield Servers(postgresql, mariadb, stack)
+
+
+class Trial:
+    """Runs the code under test on one example."""
+
+    def __init__(self, servers: Servers, source: Database, target: Database) -> None:
+        self.servers, self.source, self.target, self.example = servers, source, target, source.example
+        source.create_tables()
+        source.replace_rows(SOURCE)
+        source.finish_schema()
+        source_rows = take_snapshot(source)
+        oracle.discard_rejected_rows(source_rows)
+        target.create_tables()
+        target.replace_rows(SOURCE)
+        witness = take_snapshot(target)
+        target.replace_rows(TARGET)
+        target.finish_schema()
+        self.expected = Expectation(self.example, source_rows, take_snapshot(target), witness)
+        self.urls = (source.url, target.url) if self.example.source_is_first else (target.url, source.url)
+        self.log: list[str] = []
+
+    def describe(self) -> str:
+        example = self.example
+        lines = [f"source is {'A' if example.source_is_first else 'B'}, allow={example.allow}"]
+        for database, snapshot in ((self.source, self.expected.source), (self.target, self.expected.before)):
+            lines += [f"-- {database.url}", *(f"{statement};" for statement in database.definitions)]
+            for table, rows in snapshot.items():
+                for row in list(rows.values())[:20]:
+                    lines.append(f"   {table.name}: {', '.join(f'{cell!r:.60}' for cell in row.stored.values())}")
+        return "\n".join([*lines, *self.log])
+
+    def repair(self, **options: Any) -> dict[Table, TableRepair]:
+        example = self.example
+        tables = {table.name: table for table in example.tables}
+        if example.lists_tables:
+            options["tables"] = list(tables)
+        elif any(table.has_triggers for table in example.tables):
+            options["exclude_tables"] = [AUDIT_TABLE]
+        results = repair_schema(
+            *self.urls, source="A" if example.source_is_first else "B", allow=example.allow, lag_seconds=0, **options
+        )
+        self.log += [f"-- repair_schema({', '.join(options)})", *map(repr, results)]
+        assert sorted(result.table for result in results) == sorted(tables)
+        for result in results:
+            is_rejected = oracle.is_rejected(example, tables[result.table])
+            assert not result.error or (is_rejected and "trigger" in result.error), f"a table failed: {result.error}"
+        return {tables[result.table]: result for result in results}
+
+    def check_comparison(self, table: Table) -> None:
+        first, second = self.expected.source[table], self.expected.before[table]
+        if not self.example.source_is_first:
+            first, second = second, first
+        difference = diff_rows(first, second)
+        result = compare(*self.urls, table=table.name, rows_max=None, lag_seconds=0)
+        self.log.append(f"{result!r:.3000}")
+        rows = {parse_key(table, dict(zip(result.key, row.key, strict=True))): row for row in result.rows}
+        for key, column in product(first.keys() & second.keys(), table.columns):
+            is_reported = key in rows and column.name in rows[key].columns
+            assert is_reported == (column.name in difference.changed.get(key, ())), (
+                f"a false {'difference' if is_reported else 'match'} between {[each.sql for each in column.types]}: "
+                f"{self.expected.source[table][key].stored[column.name]!r:.80} and "
+                f"{self.expected.before[table][key].stored[column.name]!r:.80} in {table.name} {key} {column.name}"
+            )
+        assert {key for key, row in rows.items() if row.second is None} == difference.only_first
+        assert {key for key, row in rows.items() if row.first is None} == difference.only_second
+        assert (result.only_first, result.changed, result.only_second) == difference.counts
+        assert (result.first_count, result.second_count, result.unsettled) == (len(first), len(second), 0)
+        assert len(result.rows) == len(difference.keys)
+        assert result.equal == (not difference.keys)
+
+    def check_dry_run(self) -> str:
+        """Check that a dry run changes nothing and plans the right changes, and return its SQL script."""
+        script, sequences = io.StringIO(), oracle.read_sequences(self.target)
+        results = self.repair(sql=script)
+        oracle.assert_unchanged(self.expected.before, take_snapshot(self.target), "a dry run changed rows")
+        assert oracle.read_sequences(self.target) == sequences, "a dry run changed a sequence"
+        assert oracle.count_fired_triggers(self.target) == 0, "a dry run fired a trigger"
+        for table, result in results.items():
+            difference = self.expected.diff(table)
+            if not result.error:
+                assert result.remaining == len(difference.keys), "the dry run miscounts the remaining rows"
+                self._check_notes(table, result)
+            if self._must_script_complete(table):
+                assert (result.inserted, result.updated, result.deleted) == difference.counts, "the plan is incomplete"
+        return script.getvalue()
+
+    def check_script(self, script: str) -> None:
+        self.log.append(f"-- the script\n{script:.5000}")
+        must_complete = all(map(self._must_script_complete, self.example.tables))
+        try:
+            self.target.run_script(script)
+        except DRIVER_ERRORS:
+            if must_complete:
+                raise
+        after = self._check_target()
+        for table in self.example.tables if must_complete else ():
+            assert not diff_rows(self.expected.source[table], after[table]).keys, "the script left rows that differ"
+
+    def check_repair(self) -> None:
+        sequences = oracle.read_sequences(self.target)
+        results = self.repair(apply=True)
+        after = self._check_target()
+        for table, result in results.items():
+            written = diff_rows(after[table], self.expected.before[table])
+            remaining = diff_rows(self.expected.source[table], after[table]).keys
+            assert (result.inserted, result.updated, result.deleted) == written.counts, "the written counts are wrong"
+            if result.error:
+                assert not result.completed
+                continue
+            assert result.remaining == len(remaining), "the remaining rows are miscounted"
+            assert result.completed == (not remaining)
+            assert not remaining & self.expected.find_required_keys(table), f"rows were left: {result.unrepaired_rows}"
+            self._check_unrepaired_rows(table, result, remaining)
+            self._check_notes(table, result)
+        for table, value in oracle.read_sequences(self.target).items():
+            keys = [row.stored[table.key[0].name] for row in after[table].values()]
+            assert value > max(keys, default=0), f"the sequence of {table.name} will generate an existing key"
+            assert value >= sequences[table], f"the sequence of {table.name} moved backwards"
+
+    def _must_script_complete(self, table: Table) -> bool:
+        """Return True if single statements in foreign-key order suffice. A script cannot resolve swaps or cycles."""
+        related = oracle.list_related_tables(self.example, table)
+        return (
+            self.expected.must_complete(table)
+            and not oracle.has_cycle(related)
+            and not any(each.unique for each in related)
+        )
+
+    def _check_target(self) -> Snapshot:
+        after = take_snapshot(self.target)
+        for table, before in self.expected.before.items():
+            oracle.assert_rows_are_old_or_copied(table, self.expected.source[table], before, after[table])
+        oracle.assert_constraints_hold(self.target)
+        if "triggers" not in self.example.allow:
+            assert oracle.count_fired_triggers(self.target) == 0, "a trigger fired"
+        return after
+
+    def _check_notes(self, table: Table, result: TableRepair) -> None:
+        if self.example.can_suspend_triggers and not result.error:
+            counts = {"insert": result.inserted, "update": result.updated, "delete": result.deleted}
+            for event, name in list_triggers(self.example, table).items():
+                assert not counts[event] or name in " ".join(result.notes), "a suspended trigger is not named"
+
+    def _check_unrepaired_rows(self, table: Table, result: TableRepair, remaining: set[oracle.Key]) -> None:
+        reasons = {parse_key(table, row.key): row.reason for row in result.unrepaired_rows}
+        assert len(reasons) == len(result.unrepaired_rows), "a row is reported twice"
+        assert reasons.keys() <= remaining, "a repaired row is reported as unrepaired"
+        assert len(reasons) >= min(len(remaining), UNREPAIRED_ROWS_MAX), "an unrepaired row is not reported"
+        if not self.expected.has_independent_rows(table) or table.checked is not None:
+            return
+        for key, reason in reasons.items():
+            names = oracle.list_unstorable_columns(self.servers, table, self.expected.source[table][key])
+            assert any(name in reason for name in names), f"the reason names none of the columns {names}: {reason}"
+
+
+@pytest.mark.parametrize("seed", SEEDS, ids=lambda seed: "-".join((*choose_engines(seed), str(seed))))
+def test_compare_and_repair_agree_with_the_oracle(servers: Servers, tmp_path: Path, seed: int) -> None:
+    print(f"repeat with: TABLE_SEED={seed} TABLE_EXAMPLES=1 pytest {Path(__file__)}")  # noqa: T201 - shown on failure
+    example = Generator(seed, servers.find_storable_values, is_mysql=servers.mariadb.is_mysql).generate()
+    with open_databases(servers, example, tmp_path) as (source, target):
+        trial = Trial(servers, source, target)
+        try:
+            for table in example.tables:
+                trial.check_comparison(table)
+            script = trial.check_dry_run()
+            if example.runs_script:
+                trial.check_script(script)
+            else:
+                trial.check_repair()
+            oracle.assert_unchanged(trial.expected.source, take_snapshot(source), "the source changed")
+        finally:
+            print(trial.describe())  # noqa: T201 - shown on failure
