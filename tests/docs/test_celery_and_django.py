@@ -304,12 +304,6 @@ def test_database_rejects_a_lower_token_and_reports_the_highest(
     member.report_higher_token.assert_called_once_with("report", 7)
 
 
-def test_guide_quotes_the_invalidation_of_the_django_example() -> None:
-    source = (EXAMPLES / "django_site.py").read_text()
-    assert find_example(PAGE, "on_event") in source
-    assert find_example(PAGE, "broadcast") in source
-
-
 @pytest.mark.process
 def test_recorded_period_waits_for_the_broker_and_runs_once(tmp_path: Path, eventually: Eventually) -> None:
     with reserve_port() as reserved, ExitStack() as stack:

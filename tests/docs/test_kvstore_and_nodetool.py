@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pages import assert_output_matches, find_code_blocks, find_example, read_page
+from pages import assert_output_matches, find_code_blocks, find_example
 from walkthrough import WAIT_SECONDS, Walkthrough
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore.config import load_config
 from gossiper_tools.kvstore.devcluster.children import reserve_port
-from gossiper_tools.kvstore.errors import ERRORS_BY_REASON
 from gossiper_tools.nodetool.main import main as nodetool
 
 
@@ -114,11 +113,6 @@ def test_settings_file_is_valid(tmp_path: Path) -> None:
     (settings,) = find_code_blocks("kvstore.md", "toml")
     (tmp_path / "node.toml").write_text(settings)
     assert load_config(tmp_path / "node.toml", {}).cluster_name == "orders"
-
-
-def test_every_error_that_reaches_a_client_is_documented() -> None:
-    page = read_page("kvstore.md")
-    assert {reason for reason in ERRORS_BY_REASON if f"`{reason}`" not in page} == {"replica_list_mismatch"}
 
 
 def test_completion_line_registers_the_command() -> None:

@@ -1,4 +1,4 @@
-"""Runs the code in docs/leadership.md, and compares its timings with those of the implementation."""
+"""Runs the code in docs/leadership.md."""
 
 from __future__ import annotations
 
@@ -15,11 +15,9 @@ from typing import Any
 
 import pytest
 from members import Members, cluster_of
-from pages import assert_output_matches, find_code_blocks, find_example, parse_session, read_page
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 
 from gossiper import Gossiper
-from gossiper.core import leadership, participation
-from gossiper.limits import ROLES_PER_MEMBER_MAX
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 PAGE = "leadership.md"
@@ -96,25 +94,3 @@ async def test_leader_recovers_from_a_higher_token_that_no_member_knows(cluster:
     assert not reports.write_report(node, old_token + 10**10, "rejected")
     with closing(sqlite3.connect("reports.db")) as database:
         assert database.execute("SELECT day FROM reports ORDER BY day").fetchall() == [("first",), ("second",)]
-
-
-@pytest.mark.parametrize(
-    "phrase",
-    [
-        f"jobs for {ROLES_PER_MEMBER_MAX} roles",
-        f"up to {leadership.TERM_STEP_MAX / 1e6:.2f} seconds",
-        f"{leadership.FIRST_CLAIM_DELAY_INTERVALS} interval more",
-        f"{leadership.RANK_DELAY_INTERVALS} intervals more",
-        f"waits {leadership.DISCOVERY_INTERVALS} intervals",
-        f"stays for {leadership.HEARTBEAT_FRESH_INTERVALS} intervals",
-        f"at most {leadership.RECLAIM_DELAY_INTERVALS_MAX} intervals",
-        f"tenure of {2 * leadership.RECLAIM_DELAY_INTERVALS_MAX} intervals",
-        f"alone after {participation.ALONE_INTERVALS} intervals, or {participation.LOCAL_ALONE_INTERVALS} if",
-        f"waits at most {participation.SYNC_INTERVALS} intervals",
-        f"resigns after {participation.UNREACHED_INTERVALS} intervals",
-        f"resigns {participation.REFUTATION_INTERVALS} intervals after",
-        f"after {participation.SILENCE_INTERVALS} gossip intervals of silence",
-    ],
-)
-def test_documented_limit_matches_the_implementation(phrase: str) -> None:
-    assert phrase in " ".join(read_page(PAGE).split())

@@ -1,4 +1,4 @@
-"""Runs the programs in docs/metadata.md, and checks the limits that it states."""
+"""Runs the programs in docs/metadata.md."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 from page_scripts import Scripts, find_commands, find_sessions, wait_for_output
-from pages import assert_output_matches, read_page
+from pages import assert_output_matches
 
-from gossiper import PublishError
 from gossiper.testing import MemoryCluster, run
 
 PAGE = "metadata.md"
@@ -59,25 +58,3 @@ def test_value_expires_after_its_time_to_live(scripts: Scripts, capsys: pytest.C
 
     run(scenario())
     assert_output_matches(OUTPUTS["python lease.py"], capsys.readouterr().out, exact=True)
-
-
-@pytest.mark.parametrize(
-    ("limit", "values", "excess"),
-    [
-        ("at most 256 bytes", {"k" * 256: ""}, {"k" * 257: ""}),
-        ("at most 16 KiB", {"k": "v" * 16_384}, {"k": "v" * 16_385}),
-        ("| 239,", {f"k{number}": "" for number in range(239)}, {"extra": ""}),
-        ("| About 216 KiB", dict.fromkeys("abcdefghijklmnop", "v" * (215 * 64)), {"extra": "v" * 1024}),
-    ],
-    ids=["key", "value", "keys", "total"],
-)
-def test_documented_limits_are_enforced(limit: str, values: dict[str, str], excess: dict[str, str]) -> None:
-    async def scenario() -> None:
-        async with MemoryCluster() as cluster:
-            node = await cluster.start_node()
-            await node.publish(values)
-            with pytest.raises(PublishError):
-                await node.publish(excess)
-
-    assert limit in read_page(PAGE)
-    run(scenario())

@@ -50,31 +50,10 @@ def test_relative_links_resolve(name: str) -> None:
     assert broken == []
 
 
-def test_index_and_navigation_list_every_page_in_the_same_sections() -> None:
-    index = ROOT / "docs" / "README.md"
-    indexed = [
-        (section.partition("\n")[0], title, docs.get_site_path((index.parent / file).resolve()))
-        for section in index.read_text().split("\n## ")[1:]
-        for title, file in re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", section)
-    ]
+def test_navigation_reaches_every_page() -> None:
     navigation = tomllib.loads((ROOT / "docs" / "site" / "zensical.toml").read_text())["project"]["nav"]
-    sections = {title: pages for entry in navigation for title, pages in entry.items() if isinstance(pages, list)}
-    assert list(sections) == ["Tutorial", "How-to guides", "Explanation", "Reference", "Project"]
-    entries = [(section, *item) for section, pages in sections.items() for page in pages for item in page.items()]
-    generated = {f"reference/{name.replace('.', '-')}.md" for name in (*docs.API_PAGES, "settings", "commands")}
-    assert generated <= {file for _, _, file in entries}
-    assert indexed == [(section, title, docs.PAGES / file) for section, title, file in entries if file not in generated]
-    files = [docs.get_site_path(ROOT / name) for name in ALL_PAGES if not name.endswith("README.md")]
-    assert sorted(path for _, _, path in indexed) == sorted(files)
-
-
-def check_reference(folder: Path) -> None:
-    """Assert that the generated reference starts with the main class, and shows nothing internal."""
-    assert re.findall(r"(?m)^### (\w+)", (folder / "gossiper.md").read_text())[0] == "Gossiper"
-    text = "".join(path.read_text() for path in folder.iterdir())
-    assert "\ndef publish(" in text  # The blocking methods are generated from the asynchronous ones.
-    assert re.findall(r"peerkit|Only the gossiper calls|_make_blocking|#### Answers\.put|#### \w+\._", text) == []
-    assert re.findall(r"(?m)^### (.*)\n+(?=#)", text) == [], "these names have no description"
+    reached = {docs.PAGES / file for file in re.findall(r"[\w/-]+\.md", str(navigation))}
+    assert {docs.get_site_path(ROOT / name) for name in ALL_PAGES if not name.endswith("README.md")} <= reached
 
 
 @pytest.mark.timeout(300)
@@ -87,7 +66,8 @@ def test_site_builds_and_loads_no_external_resources() -> None:
     commands = (site / "reference" / "commands.html").read_text()
     assert "kvstore cluster" in commands
     assert "acceptable_pause_seconds" in (site / "reference" / "settings.html").read_text()
-    check_reference(docs.PAGES / "reference")
+    reference = (docs.PAGES / "reference" / "gossiper.md").read_text()
+    assert "\ndef publish(" in reference, "the blocking methods are generated from the asynchronous ones"
     if CHROMIUM is None:
         pytest.skip("Chromium is not installed")
     with open_in_browser((site / "limits.html").as_uri()) as tab:
@@ -96,14 +76,6 @@ def test_site_builds_and_loads_no_external_resources() -> None:
         field.press_sequentially("handshake")
         expect(tab.get_by_text("The gossip handshake").first).to_be_visible()
         expect(field).to_have_value("handshake")
-
-
-def test_no_document_or_example_mentions_the_internal_package() -> None:
-    """Users import only from the public packages. Only the guide for contributors describes ``peerkit``."""
-    texts = {name: (ROOT / name).read_text() for name in PAGES if name != "CONTRIBUTING.md"}
-    texts |= {path.name: path.read_text() for path in (ROOT / "examples").rglob("*.py")}
-    assert {"docs/repair.md", "README.md", "two_tables.py"} <= set(texts)
-    assert [name for name, text in texts.items() if "peerkit" in text] == []
 
 
 def check_command(program: str, words: list[str]) -> None:

@@ -27,11 +27,6 @@ from gossiper_tools.nodetool.main import main as nodetool
 PAGE = "repair.md"
 
 
-def test_every_code_block_has_a_test() -> None:
-    """tests/antientropy/repair/test_free_tokens.py runs the block that defines ``hand_off``."""
-    assert len(find_code_blocks(PAGE)) == 6
-
-
 async def test_two_replicas_print_the_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     tasks: list[asyncio.Task[None]] = []

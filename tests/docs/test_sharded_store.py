@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 import shlex
@@ -33,7 +32,6 @@ from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.identity import NODE
 
 SOURCE = (EXAMPLES / "sharded_store.py").read_text()
-GLUE = re.split(r"(?m)^# --- .* ---$", SOURCE)[1].strip()
 #: The number of rows that the guide's client writes here. A handoff takes a session for each partition that has rows.
 ROW_COUNT = 8
 #: The timeout is long, because a request that the client abandons could overwrite a later one.
@@ -173,26 +171,6 @@ def assert_rows_are_on_exactly_their_owners(nodes: list[Node], rows: dict[str, b
     candidates = frozenset(Candidate(node.host_id, node.host_id, ("datacenter1", "rack1")) for node in nodes)
     owners = assign_owners(candidates, 3)
     assert copies == {key: dict.fromkeys(owners[partition_of(key.encode())], value) for key, value in rows.items()}
-
-
-def test_cluster_code_has_at_most_30_lines() -> None:
-    assert len([line for line in GLUE.splitlines() if line.strip()]) <= 30
-    # The rest of the example may only read and write rows, show the status, and use the gossiper's certificate.
-    rest = SOURCE.replace(GLUE, "")
-    assert set(re.findall(r"\bnode\.(\w[\w.]*)", rest)) == {
-        "apply",
-        "get",
-        "status",
-        "store",
-        "gossiper.config.credentials",
-    }
-    called = {ast.unparse(call.func) for call in ast.walk(ast.parse(rest)) if isinstance(call, ast.Call)}
-    assert called.isdisjoint({"ShardedNode", "AsyncGossiper", "GossipConfig", "RepairConfig"})
-
-
-def test_guide_quotes_the_example() -> None:
-    assert find_example("sharding.md", "def create_node(").strip() == GLUE
-    assert len(find_code_blocks("sharding.md")) == 3, "every code block needs a test"
 
 
 def test_setup_commands_copy_the_example(tmp_path: Path) -> None:

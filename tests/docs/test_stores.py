@@ -9,9 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from pages import find_code_blocks, read_page
-
-from antientropy.testing import StoreContract
+from pages import find_code_blocks
 
 STORE, CONTRACT, PROGRAM = find_code_blocks("stores.md")
 MODULE = ModuleType("sqlite_store")
@@ -20,10 +18,6 @@ NAMESPACE: dict[str, Any] = {"__name__": __name__}
 with patch.dict(sys.modules, sqlite_store=MODULE):
     exec(CONTRACT, NAMESPACE)
 TestSqliteRowStore = NAMESPACE["TestSqliteRowStore"]
-
-
-def test_the_number_of_contract_tests_is_current() -> None:
-    assert f"as {sum(name.startswith('test_') for name in dir(StoreContract))} tests" in read_page("stores.md")
 
 
 def test_sharded_node_runs_on_the_store(

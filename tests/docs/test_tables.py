@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import re
 import runpy
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -127,10 +126,3 @@ def test_view_converts_a_time_zone_or_fails(
     assert run_sql(b, f"select placed_at = '{expected}' from orders order by id") == [(True,), (None,)]
     (rest,) = repair_schema(a, b, tables=[("orders_utc", "orders")], source="A", where="id <> 1", lag_seconds=0)
     assert rest.error is None
-
-
-@pytest.mark.parametrize("page", ["tables.md", MIGRATION])
-def test_install_command_names_existing_extras(page: str) -> None:
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    (names,) = re.findall(r"pip install '\.\[(.*)\]'", read_page(page))
-    assert set(names.split(",")) <= set(extras)

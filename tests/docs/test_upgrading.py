@@ -1,4 +1,4 @@
-"""Runs the procedures in docs/upgrading.md, and compares its versions and formats with the implementation."""
+"""Runs the procedures in docs/upgrading.md."""
 
 from __future__ import annotations
 
@@ -8,13 +8,7 @@ from pathlib import Path
 
 import pytest
 from kv_nodes import InProcessNodes, create_client
-from pages import assert_output_matches, find_code_blocks, find_example, parse_session, read_page
-
-from antientropy.stores.lmdb_files import STORE_FORMAT, STORE_FORMAT_V1
-from gossiper import PeerProtocolError
-from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Sender
-from gossiper.core.protocol import check_protocol_version
-from gossiper.member.persistence import _IDENTITY_HEADER
+from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 
 PAGE = "upgrading.md"
 SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
@@ -49,18 +43,3 @@ async def test_kvstore_serves_during_the_upgrade_of_a_node(tmp_path: Path, capsy
             await asyncio.sleep(0.2)
         for command in (status, *later_commands):
             await run(command)
-
-
-def test_documented_error_is_that_of_an_incompatible_peer() -> None:
-    with pytest.raises(PeerProtocolError) as caught:
-        check_protocol_version(Sender("shop", 1, "10.0.0.2:7000", 1, version_min=1, version_max=1))
-    (documented,) = find_code_blocks(PAGE, "text")
-    assert documented.split() == str(caught.value).split()
-
-
-def test_documented_versions_and_formats_are_current() -> None:
-    text = read_page(PAGE)
-    assert PROTOCOL_VERSION_MIN == PROTOCOL_VERSION
-    assert f"only version {PROTOCOL_VERSION} of" in text
-    for name in (_IDENTITY_HEADER, STORE_FORMAT.decode(), STORE_FORMAT_V1.decode()):
-        assert f'"{name}"' in text

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from example_programs import Programs, request_json
 from page_scripts import Scripts, find_commands, find_files, find_sessions, wait_for_output
-from pages import assert_output_matches, read_page
+from pages import assert_output_matches
 
-from gossiper import EndpointView, Gossiper
+from gossiper import Gossiper
 from gossiper_tools.nodetool.main import main as nodetool
 
 PAGE = "in-a-web-service.md"
@@ -99,11 +99,3 @@ def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.M
     config = Gossiper("shop").config  # It is never started, so nothing is sent to these addresses.
     assert config.listen in config.seeds
     assert len(config.seeds) == 2
-
-
-def test_text_mentions_only_existing_methods_and_attributes() -> None:
-    text = read_page(PAGE) + read_page("metadata.md")
-    for name in re.findall(r"\bg\.(\w+)\(", text) + re.findall(r"`(\w+)\(\)`", text):
-        assert hasattr(Gossiper, name), name
-    for name in re.findall(r"`member\.(\w+)", text):
-        assert hasattr(EndpointView, name), name

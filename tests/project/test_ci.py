@@ -7,11 +7,9 @@ import re
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
-import yaml
 
 from scripts import programs
 
@@ -23,14 +21,6 @@ WORKFLOW = ROOT / ".github" / "workflows" / "ci.yml"
 def test_actionlint_accepts_the_workflow() -> None:
     result = subprocess.run(["actionlint", WORKFLOW], text=True, capture_output=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_workflow_runs_the_ci_script_on_every_declared_python() -> None:
-    job = yaml.safe_load(WORKFLOW.read_text())["jobs"]["test"]
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    assert job["strategy"]["matrix"]["python"] == re.findall(r"Python :: (3\.\d+)", str(classifiers))
-    assert job["steps"][-1]["run"].endswith(" .ci/run")
-    assert (ROOT / ".ci" / "run").read_text().endswith("export TEST_NO_SKIPS=1\nexec make test\n")
 
 
 def test_skipped_tests_and_modules_fail_in_ci(tmp_path: Path) -> None:

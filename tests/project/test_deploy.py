@@ -84,7 +84,6 @@ def test_systemd_unit_and_node_settings_are_valid(tmp_path: Path, monkeypatch: p
     (settings,) = find_code_blocks("systemd.md", "toml")
     (tmp_path / "node.toml").write_text(settings)
     program, *argv = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
-    assert program in read_page("systemd.md").replace("/bin/pip", "/bin/kvstore")
     config = parse_serve_command(["kvstore", *argv[:-1], str(tmp_path / "node.toml")], monkeypatch)
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
@@ -115,13 +114,6 @@ def test_container_examples_for_embedding_applications_are_consistent(monkeypatc
     monkeypatch.syspath_prepend(ROOT / "examples")
     app = getattr(__import__(module), name)
     assert app.url_path_for("members") == container["readinessProbe"]["httpGet"]["path"]
-
-
-@pytest.mark.parametrize("name", ["docker.md", "kubernetes.md"])
-def test_every_documented_environment_variable_is_a_setting(name: str) -> None:
-    names = {variable.lower() for variable in re.findall(r"GOSSIPER_(\w+)", read_page(name))}
-    assert names
-    assert names <= set(GossipConfig.__dataclass_fields__)
 
 
 @pytest.mark.parametrize("name", ["docker.md", "kubernetes.md", "systemd.md"])

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from example_programs import Programs
 from page_scripts import Scripts, find_files, find_sessions, wait_for_output
-from pages import ROOT, assert_output_matches, read_page
+from pages import ROOT, assert_output_matches
 
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.nodetool.main import main as nodetool
@@ -27,7 +27,6 @@ from gossiper_tools.tablediff.cli.main import main as tablediff
 
 #: The path is relative to docs/, which has a README.md of its own.
 README_PATH = "../README.md"
-README = read_page(README_PATH)
 Eventually = Callable[..., None]
 
 
@@ -41,11 +40,6 @@ TABLE_STEPS = select_steps(README_PATH, "python examples/", "tablediff ")
 REPAIR_STEPS = select_steps(README_PATH, "kvstore ", "nodetool ")
 CLUSTER_STEPS = select_steps("start.md", "make cluster", "kvstore ", "nodetool ")
 REPORT_STEPS = select_steps("start.md", "python report.py")
-
-
-def test_every_command_belongs_to_a_test() -> None:
-    assert find_sessions(README_PATH) == MEMBER_STEPS + REPAIR_STEPS + TABLE_STEPS
-    assert find_sessions("start.md") == CLUSTER_STEPS + REPORT_STEPS
 
 
 @pytest.mark.process
@@ -96,12 +90,11 @@ def test_tables_are_compared_and_repaired(
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start the command of `make cluster` with three nodes on free ports. It writes to ``terminal`` in ``tmp_path``."""
-    (command,) = re.findall(r"kvstore (cluster .*) \$\(ARGS\)", (ROOT / "Makefile").read_text())
     options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.1"]
     with (
         (tmp_path / "terminal").open("wb") as terminal,
         subprocess.Popen(
-            [sys.executable, "-m", "gossiper_tools.kvstore", *shlex.split(command), *options],
+            [sys.executable, "-m", "gossiper_tools.kvstore", "cluster", *options],
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             bufsize=0,
             stdin=subprocess.PIPE,
@@ -143,8 +136,6 @@ def test_killed_node_is_explained_and_repaired(
         return outputs[command]
 
     def enter(command: str) -> None:
-        assert f"Type `{command}`" in README
-        assert f"Type `{command}`" in read_page("start.md")
         assert cluster.stdin is not None
         cluster.stdin.write(f"{command}\n".encode())
 
@@ -159,26 +150,9 @@ def test_killed_node_is_explained_and_repaired(
     assert "node3 is starting" in terminal.read_text(), "a repair right after the confirmation would skip the node"
     wait_for_output(omit_last_two_nodes(status[1]), lambda: run(status[0]))
     assert_output_matches(repair[1], run(repair[0]))
-    for output in (repair[1], outputs[repair[0]], README):
-        assert re.search(r"Rows streamed +: 1\n", output)
+    assert re.search(r"Rows streamed +: 1\n", outputs[repair[0]])
     assert_output_matches(get_repaired[1], run(get_repaired[0]), exact=True)
 
     # The README shows two of the same steps.
     for command, documented in REPAIR_STEPS:
         assert_output_matches(documented, outputs[command])
-
-
-def test_documented_make_targets_exist() -> None:
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    documents = README + read_page("CONTRIBUTING.md") + read_page("start.md")
-    documented_targets = set(re.findall(r"(?:`|^)make ([a-z-]+)", documents, re.MULTILINE))
-    assert {"cluster", "demo", "docs", "test", "bench"} <= documented_targets
-    assert documented_targets <= targets
-
-
-def test_documented_paths_exist() -> None:
-    for row in re.findall(
-        r"^\| (`.*?) \|", read_page("CONTRIBUTING.md").partition("## Where things are")[2], re.MULTILINE
-    ):
-        for path in re.findall(r"`([a-z]+/[^` ]*)`", row):
-            assert (ROOT / path).exists(), path

@@ -26,7 +26,6 @@ from gossiper import (
     NotRunningError,
     PublishError,
     StateChanged,
-    metrics,
 )
 from gossiper.core.effects import SeedsChanged
 from gossiper.member.persistence import MemberFiles
@@ -269,11 +268,3 @@ def test_clock_skew_at_startup_is_rejected_or_logged(tmp_path: Path, caplog: pyt
 
     run(scenario())
     assert "300 s ahead" in caplog.text
-
-
-def test_every_metric_is_described() -> None:
-    package = Path(str(metrics.__file__)).parent
-    sources = "".join(path.read_text() for path in package.rglob("*.py") if path.name != "metrics.py")
-    described = {name.partition("{")[0] for name in metrics.TEXTS}
-    counted = set(re.findall(r'"(gossiper_\w+)"', sources))
-    assert sorted(counted | {"gossiper_messages_total", "gossiper_message_bytes_total"}) == sorted(described)

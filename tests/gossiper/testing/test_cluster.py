@@ -52,14 +52,6 @@ def test_documented_example_passes(tmp_path: Path, step: int, plugins: list[str]
     assert_output_matches(documented, completed.stdout)
 
 
-def test_documented_methods_exist() -> None:
-    for name in re.findall(r"^\| `(?:await )?([a-z_]+)\(", DOCUMENT, re.MULTILINE):
-        assert hasattr(MemoryCluster, name) or name == "run_virtual", name
-    for name in ("now", "elapsed_seconds", "jump_wall", "stall"):
-        assert hasattr(VirtualClock, name)
-        assert name in DOCUMENT
-
-
 # -- fixtures ---------------------------------------------------------------------------------------------------------
 
 

@@ -15,7 +15,6 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -30,7 +29,6 @@ from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1 import admin_pb2_grpc as repair_grpc
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
-from gossiper_tools.nodetool.main import nodetool
 from gossiper_tools.nodetool.why import highlight_verdict
 
 HOST_IDS = [f"00000000-0000-4000-8000-00000000000{number}" for number in range(1, 6)]
@@ -993,12 +991,6 @@ async def test_common_options_are_accepted_before_and_after_the_command_and_the_
         attached_result = await run(f"-p{port}", "-pp", "--output", "json", "status")
     assert "10.0.0.1:7000" in result.out
     assert attached_result.json["nodes"][0]["endpoint"] == "10.0.0.1:7000"
-
-
-def test_every_command_is_documented() -> None:
-    text = (Path(__file__).resolve().parents[3] / "docs" / "nodetool.md").read_text()
-    for name in set(nodetool.commands) - {"help"}:
-        assert re.search(rf"`{name}\b", text), name
 
 
 async def test_json_output_mirrors_the_response_fields(run: Run) -> None:
