@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.cluster.ring import DIGEST_KEY
-from antientropy.repair.rpc.transport import GrpcTransport
+from antientropy.repair.rpc.transport import GrpcPeerTransport
 from benchmarks.rows import build_row, version_at
 from gossiper import AsyncGossiper, GossipConfig
 
@@ -67,7 +67,7 @@ class CountingStore(LmdbRowStore):
         )
 
 
-class CountingTransport(GrpcTransport):
+class CountingTransport(GrpcPeerTransport):
     """A transport that counts its calls by peer and method."""
 
     def __init__(self) -> None:

@@ -142,8 +142,8 @@ class SchedulerSettings:
 
 
 @dataclass(slots=True)
-class PlannedRange:
-    """A range that this node repairs automatically."""
+class RangeState:
+    """The scheduler's mutable state for one range that this node repairs automatically."""
 
     keyspace: str
     token_range: TokenRange
@@ -180,62 +180,60 @@ class RepairSchedule:
     settings: SchedulerSettings
     started_at: float
     phase: float = 0.5
-    ranges: list[PlannedRange] = field(default_factory=list)
+    ranges: list[RangeState] = field(default_factory=list)
     windows: tuple[Window, ...] = field(init=False)
 
     def __post_init__(self) -> None:
         self.windows = tuple(map(Window.parse, self.settings.windows))
 
-    def observe(self, planned: Sequence[PlannedRange], now: float) -> None:
-        """Replace the scheduled ranges with `planned`. A range keeps its failure state until it has been repaired."""
+    def observe(self, states: Sequence[RangeState], now: float) -> None:
+        """Replace the scheduled ranges with `states`. A range keeps its failure state until it has been repaired."""
         self.started_at = min(self.started_at, now)
         previous_ranges = {
             (previous.keyspace, previous.token_range, previous.replicas): previous for previous in self.ranges
         }
-        for planned_range in planned:
-            if planned_range.repaired_at is not None and planned_range.repaired_at > now + _CLOCK_SKEW_SECONDS_MAX:
-                planned_range.repaired_at = None
-            previous = previous_ranges.get((planned_range.keyspace, planned_range.token_range, planned_range.replicas))
-            planned_range.seen_at = now if previous is None else min(previous.seen_at, now)
-            if previous is not None and previous.repaired_at == planned_range.repaired_at:
-                planned_range.failures, planned_range.last_error = previous.failures, previous.last_error
-                planned_range.retry_at = min(previous.retry_at, now + self.settings.retry_seconds_max)
-        self.ranges = list(planned)
+        for state in states:
+            if state.repaired_at is not None and state.repaired_at > now + _CLOCK_SKEW_SECONDS_MAX:
+                state.repaired_at = None
+            previous = previous_ranges.get((state.keyspace, state.token_range, state.replicas))
+            state.seen_at = now if previous is None else min(previous.seen_at, now)
+            if previous is not None and previous.repaired_at == state.repaired_at:
+                state.failures, state.last_error = previous.failures, previous.last_error
+                state.retry_at = min(previous.retry_at, now + self.settings.retry_seconds_max)
+        self.ranges = list(states)
 
-    def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[PlannedRange]:
+    def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[RangeState]:
         """Return the due ranges of one keyspace, choosing the keyspace that has gone unrepaired the longest."""
         if not self.is_in_window(now, utc_offset):
             return []
         due_ranges = [
-            planned_range
-            for planned_range in self.ranges
-            if not planned_range.dead_replicas and self.due_at(planned_range, utc_offset) <= now
+            state for state in self.ranges if not state.dead_replicas and self.due_at(state, utc_offset) <= now
         ]
         if not due_ranges:
             return []
-        oldest_range = min(due_ranges, key=lambda planned_range: planned_range.period_start)
-        return [planned_range for planned_range in due_ranges if planned_range.keyspace == oldest_range.keyspace]
+        oldest_range = min(due_ranges, key=lambda state: state.period_start)
+        return [state for state in due_ranges if state.keyspace == oldest_range.keyspace]
 
-    def record_failure(self, planned: PlannedRange, now: float, reason: str) -> None:
+    def record_failure(self, state: RangeState, now: float, reason: str) -> None:
         """Record a failed repair, and schedule a retry with exponential backoff."""
-        planned.failures += 1
-        planned.last_error = reason[:_ERROR_CHARACTERS_MAX]
-        backoff_seconds = self.settings.retry_seconds * 2.0 ** min(planned.failures - 1, 60)
-        planned.retry_at = now + min(self.settings.retry_seconds_max, backoff_seconds)
+        state.failures += 1
+        state.last_error = reason[:_ERROR_CHARACTERS_MAX]
+        backoff_seconds = self.settings.retry_seconds * 2.0 ** min(state.failures - 1, 60)
+        state.retry_at = now + min(self.settings.retry_seconds_max, backoff_seconds)
 
-    def due_at(self, planned: PlannedRange, utc_offset: float = 0.0) -> float:
+    def due_at(self, state: RangeState, utc_offset: float = 0.0) -> float:
         """Return the time at which a range becomes due, adjusted for windows, retries and the initial delay."""
         delay_seconds = self.settings.initial_delay_seconds * (1 + self.phase / 2)
-        earliest_start = max(self.started_at + delay_seconds, planned.retry_at)
-        if planned.repaired_at is None:
+        earliest_start = max(self.started_at + delay_seconds, state.retry_at)
+        if state.repaired_at is None:
             # A range whose replicas have just changed is probably still being handed off.
-            return self._next_open_time(max(earliest_start, planned.seen_at + delay_seconds), utc_offset)
+            return self._next_open_time(max(earliest_start, state.seen_at + delay_seconds), utc_offset)
         period_seconds = self.settings.period_seconds
-        nominal_due_at = planned.repaired_at + period_seconds * (
+        nominal_due_at = state.repaired_at + period_seconds * (
             DUE_FRACTION_MIN + (DUE_FRACTION_MAX - DUE_FRACTION_MIN) * self.phase
         )
         start_at = self._next_open_time(nominal_due_at, utc_offset)
-        if start_at > planned.repaired_at + period_seconds:
+        if start_at > state.repaired_at + period_seconds:
             start_at -= DAY_SECONDS
         return start_at if start_at >= earliest_start else self._next_open_time(earliest_start, utc_offset)
 
@@ -246,6 +244,6 @@ class RepairSchedule:
         """Return True if repairs may start at this time of day."""
         return is_in_windows(self.windows, (now + utc_offset) % DAY_SECONDS)
 
-    def is_stalled(self, planned: PlannedRange, now: float) -> bool:
+    def is_stalled(self, state: RangeState, now: float) -> bool:
         """Return True if the range has gone unrepaired for longer than its period."""
-        return self.settings.enabled and now - planned.period_start > self.settings.period_seconds
+        return self.settings.enabled and now - state.period_start > self.settings.period_seconds

@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from antientropy.core.schedule import PlannedRange, RepairSchedule, SchedulerSettings
+from antientropy.core.schedule import RangeState, RepairSchedule, SchedulerSettings
 from antientropy.errors import AntiEntropyError
 from antientropy.repair.membership import Membership
 from antientropy.repair.metrics import RepairMetrics
@@ -81,7 +81,7 @@ class RepairScheduler:
         self._utc_offset = _get_local_utc_offset if utc_offset is None else utc_offset
         self._schedule = RepairSchedule(settings, clock())
         self._task: asyncio.Task[None] | None = None
-        self._active_ranges: list[PlannedRange] = []
+        self._active_ranges: list[RangeState] = []
         self._repair_id = ""
         self._is_paused = False
         self._wakeup_event = asyncio.Event()
@@ -135,20 +135,20 @@ class RepairScheduler:
         """
         now = self._clock()
         utc_offset_seconds = self._utc_offset(now)
-        active_keys = {(planned_range.keyspace, planned_range.token_range) for planned_range in self._active_ranges}
+        active_keys = {(state.keyspace, state.token_range) for state in self._active_ranges}
         ranges = [
             ScheduledRange(
-                keyspace=planned_range.keyspace,
-                token_range=planned_range.token_range,
-                repaired_at=planned_range.repaired_at,
-                due_at=self._schedule.due_at(planned_range, utc_offset_seconds),
-                repair_id=self._repair_id if (planned_range.keyspace, planned_range.token_range) in active_keys else "",
-                stalled=self._schedule.is_stalled(planned_range, now),
-                failures=planned_range.failures,
-                last_error=planned_range.last_error,
-                waits_for=planned_range.dead_replicas,
+                keyspace=state.keyspace,
+                token_range=state.token_range,
+                repaired_at=state.repaired_at,
+                due_at=self._schedule.due_at(state, utc_offset_seconds),
+                repair_id=self._repair_id if (state.keyspace, state.token_range) in active_keys else "",
+                stalled=self._schedule.is_stalled(state, now),
+                failures=state.failures,
+                last_error=state.last_error,
+                waits_for=state.dead_replicas,
             )
-            for planned_range in self._schedule.ranges
+            for state in self._schedule.ranges
         ]
         return ScheduleStatus(
             paused=self._is_paused,
@@ -173,10 +173,10 @@ class RepairScheduler:
         """
         now = self._clock()
         utc_offset_seconds = self._utc_offset(now)
-        planned_ranges = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
+        states = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
         annotated_summaries = []
         for summary in summaries:
-            primary_range = planned_ranges.get((summary.keyspace, summary.token_range))
+            primary_range = states.get((summary.keyspace, summary.token_range))
             if primary_range is not None:
                 due_at, is_stalled = (
                     self._schedule.due_at(primary_range, utc_offset_seconds),
@@ -211,12 +211,12 @@ class RepairScheduler:
 
     async def _update_schedule(self) -> None:
         local_endpoint = self._membership.local_endpoint
-        planned_ranges = []
+        states = []
         for keyspace in self._service.keyspaces:
             summaries = await self._service.summarize(keyspace, ask_peers=True)
             repair_times = {summary.token_range: summary.repaired_at for summary in summaries}
-            planned_ranges += [
-                PlannedRange(
+            states += [
+                RangeState(
                     keyspace,
                     local_range.token_range,
                     frozenset(local_range.replicas),
@@ -230,12 +230,12 @@ class RepairScheduler:
                 for local_range in self._membership.ranges(keyspace)
                 if local_range.primary == local_endpoint
             ]
-        self._schedule.observe(planned_ranges, self._clock())
+        self._schedule.observe(states, self._clock())
 
-    async def _repair(self, due_ranges: list[PlannedRange]) -> None:
+    async def _repair(self, due_ranges: list[RangeState]) -> None:
         """Repair the due ranges together, so that adjacent ranges with the same replicas share one round trip."""
         self._active_ranges, started_at, outcome = due_ranges, self._clock(), "failed"
-        options = RepairOptions(token_ranges=tuple(sorted(planned_range.token_range for planned_range in due_ranges)))
+        options = RepairOptions(token_ranges=tuple(sorted(state.token_range for state in due_ranges)))
         reason = "the repair ended without a result"
         try:
             async with asyncio.timeout(self._settings.repair_seconds_max):
@@ -255,32 +255,26 @@ class RepairScheduler:
             logger.warning("scheduled repair of keyspace %s did not complete: %s", due_ranges[0].keyspace, reason)
         await self._update_schedule()
         # Even after a failure, the ranges that were repaired are now in the history. Only the others have failed.
-        attempted_ranges = {planned_range.token_range for planned_range in due_ranges}
-        for planned_range in self._schedule.ranges:
-            was_repaired = planned_range.repaired_at is not None and planned_range.repaired_at >= started_at
-            if (
-                planned_range.keyspace == due_ranges[0].keyspace
-                and planned_range.token_range in attempted_ranges
-                and not was_repaired
-            ):
-                self._schedule.record_failure(planned_range, self._clock(), reason)
+        attempted_ranges = {state.token_range for state in due_ranges}
+        for state in self._schedule.ranges:
+            was_repaired = state.repaired_at is not None and state.repaired_at >= started_at
+            if state.keyspace == due_ranges[0].keyspace and state.token_range in attempted_ranges and not was_repaired:
+                self._schedule.record_failure(state, self._clock(), reason)
 
     # --- metrics ---
 
     def _collect_gauges(self) -> Iterable[Sample]:
         now = self._clock()
-        for keyspace in sorted({planned_range.keyspace for planned_range in self._schedule.ranges}):
-            ranges = [planned_range for planned_range in self._schedule.ranges if planned_range.keyspace == keyspace]
-            stalled_count = sum(self._schedule.is_stalled(planned_range, now) for planned_range in ranges)
+        for keyspace in sorted({state.keyspace for state in self._schedule.ranges}):
+            ranges = [state for state in self._schedule.ranges if state.keyspace == keyspace]
+            stalled_count = sum(self._schedule.is_stalled(state, now) for state in ranges)
             labels = (("keyspace", keyspace),)
             yield Sample("antientropy_ranges", len(ranges), labels)
             yield Sample("antientropy_ranges_stalled", stalled_count, labels)
-            yield Sample(
-                "antientropy_ranges_waiting", sum(bool(planned_range.dead_replicas) for planned_range in ranges), labels
-            )
+            yield Sample("antientropy_ranges_waiting", sum(bool(state.dead_replicas) for state in ranges), labels)
             yield Sample(
                 "antientropy_unrepaired_seconds_max",
-                max(now - planned_range.period_start for planned_range in ranges),
+                max(now - state.period_start for state in ranges),
                 labels,
             )
 

@@ -42,7 +42,7 @@ from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.throttle import Throttle
-from antientropy.repair.rpc.transport import GrpcTransport, PeerTransport, register
+from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.stores.base import RowStore
 from peerkit.rpc.admission import require_tls
@@ -124,7 +124,7 @@ class RepairService:
         }
         self._membership = membership
         self._tls = self.config.credentials()
-        self.transport: Final = GrpcTransport(self._tls) if transport is None else transport
+        self.transport: Final = GrpcPeerTransport(self._tls) if transport is None else transport
         self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self._clock = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a

@@ -42,7 +42,7 @@ def serve(network: MemoryNetwork, endpoint: str, handler: PeerHandler) -> None:
     network.serve(endpoint, SERVICE_NAME, handle_call, handle_stream)
 
 
-class MemoryTransport:
+class MemoryPeerTransport:
     """A :class:`~antientropy.repair.rpc.transport.PeerTransport` that uses the in-memory network.
 
     Args:

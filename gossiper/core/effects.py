@@ -59,7 +59,7 @@ class SendFailed:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A heartbeat arrived on the stream that a ``Watch`` effect opened to ``peer``."""
+    """A heartbeat arrived on the stream that a ``OpenWatch`` effect opened to ``peer``."""
 
     peer: str
     heartbeat: Heartbeat
@@ -260,7 +260,7 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class OpenWatch:
     """Open a heartbeat stream from ``peer``. Report HeartbeatReceived for each message, and finally WatchEnded."""
 
     peer: str
@@ -269,7 +269,7 @@ class Watch:
 
 
 @dataclass(frozen=True, slots=True)
-class Unwatch:
+class CloseWatch:
     """Cancel the heartbeat stream from ``peer``, without reporting WatchEnded."""
 
     peer: str
@@ -355,8 +355,8 @@ class Warn:
 Effect = (
     SendReply
     | Send
-    | Watch
-    | Unwatch
+    | OpenWatch
+    | CloseWatch
     | SendHeartbeat
     | WakeAt
     | Notify

@@ -591,7 +591,7 @@ class GossipEngine:
     def _address_to_receiver(self, effect: Effect) -> Effect:
         """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
 
-        Compact digests between live members omit the host id. A foreign node has a different roster, so it learns
+        Compact digests between live members omit the host id. A foreign node has a different census, so it learns
         nothing from them.
         """
         if not isinstance(effect, Send) or not isinstance(effect.request, AddressedRequest):

@@ -311,7 +311,7 @@ class CompactDigests:
 
     cut_ms: int
     count: int
-    roster_hash: bytes
+    census_hash: bytes
     base: int
     symbols: Symbols
     escapes: Int64Column
@@ -324,7 +324,7 @@ class CompactDigests:
 
 @dataclass(slots=True, eq=False)  # Not frozen, for the same reason as CompactDigests.
 class CompactAnswer:
-    """The decoded columns of a compact ACK. ``symbols`` is as long as the roster, or empty if nothing is newer."""
+    """The decoded columns of a compact ACK. ``symbols`` is as long as the census, or empty if nothing is newer."""
 
     symbols: Symbols
     escapes: Int64Column

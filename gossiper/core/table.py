@@ -145,7 +145,7 @@ class EndpointTable:
         self.acked_local_version = _new_column(np.int64, 0)
         """The highest ``states_version`` of this node that the endpoint is known to have received."""
 
-        # History, which ``exchange.roster`` and ``exchange.compact`` use to reconstruct an earlier view.
+        # History, which ``exchange.census`` and ``exchange.compact`` use to reconstruct an earlier view.
         self.started_ms = _new_column(np.int64, 0)
         """The earliest wall-clock time at which peers could have learned of this generation."""
         self.previous_generation = _new_column(np.int64, 0)

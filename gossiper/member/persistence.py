@@ -72,7 +72,7 @@ _PERSISTED_KEYS: Final = _DEPARTED_MEMBER_KEYS | {ApplicationState.DC, Applicati
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class HostIdentity:
     """The host id and latest generation of a member. ``generation`` is None before the first start."""
 
     generation: int | None
@@ -94,7 +94,7 @@ class MemberFiles:
         self._mutex = threading.RLock()
         self._directory_lock: FileLock | None = None
         self._closed = False
-        self._identity: Identity | None = None
+        self._identity: HostIdentity | None = None
 
     def __enter__(self) -> Self:
         """Return this object. The directory is not locked until it is first used."""
@@ -104,7 +104,7 @@ class MemberFiles:
         """Unlock the directory."""
         self.close()
 
-    def load(self) -> Identity:
+    def load(self) -> HostIdentity:
         """Return the stored identity.
 
         On the first start, the identity has no generation and a new host id that has not been stored yet.
@@ -118,7 +118,7 @@ class MemberFiles:
                 if self.directory is not None:
                     self._ensure_locked(self.directory)
                     stored_identity = _read_identity(self.directory / IDENTITY_FILE_NAME)
-                self._identity = stored_identity or Identity(None, str(uuid.uuid4()))
+                self._identity = stored_identity or HostIdentity(None, str(uuid.uuid4()))
             return self._identity
 
     def store_generation(self, generation: int, host_id: str | None = None) -> None:
@@ -130,7 +130,7 @@ class MemberFiles:
         """
         with self._mutex:
             last_identity = self.load()
-            identity = Identity(generation, last_identity.host_id if host_id is None else str(uuid.UUID(host_id)))
+            identity = HostIdentity(generation, last_identity.host_id if host_id is None else str(uuid.UUID(host_id)))
             if last_identity.generation is not None and identity.host_id != last_identity.host_id:
                 raise LocalStateError(
                     f"{self.directory or 'this node'} belongs to host id {last_identity.host_id}, "
@@ -282,7 +282,7 @@ def _lock_directory(directory: Path) -> FileLock:
     return lock
 
 
-def _read_identity(path: Path) -> Identity | None:
+def _read_identity(path: Path) -> HostIdentity | None:
     with _translate_os_errors("cannot read", path):
         try:
             data = read_file(path)
@@ -303,11 +303,11 @@ def _read_identity(path: Path) -> Identity | None:
         ) from None
 
 
-def _parse_identity(text: str) -> Identity:
+def _parse_identity(text: str) -> HostIdentity:
     header, generation, host_id = text.splitlines()
     if header != _IDENTITY_HEADER:
         raise ValueError(f"expected the header {_IDENTITY_HEADER!r}, got {header!r}")
-    return Identity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
+    return HostIdentity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
 
 
 def _write_with_checksum(path: Path, body: bytes) -> None:

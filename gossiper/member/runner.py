@@ -24,6 +24,7 @@ import numpy as np
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
 from gossiper.core.effects import (
+    CloseWatch,
     Count,
     Effect,
     EnableRequested,
@@ -33,6 +34,7 @@ from gossiper.core.effects import (
     HealthChangeRequested,
     HeartbeatReceived,
     Notify,
+    OpenWatch,
     PersistGeneration,
     Publish,
     Published,
@@ -51,10 +53,8 @@ from gossiper.core.effects import (
     ShutdownRequested,
     Stop,
     TimerDue,
-    Unwatch,
     WakeAt,
     Warn,
-    Watch,
     WatchEnded,
 )
 from gossiper.core.engine import GossipEngine
@@ -571,10 +571,10 @@ class ProtocolRunner:
                 self._send(peer, request)
             case SendHeartbeat(heartbeat):
                 self.transport.send_heartbeat(heartbeat)
-            case Watch(peer):
+            case OpenWatch(peer):
                 if (task := self._create_task(self._watch(effect), name=f"watch {peer}")) is not None:
                     self._watch_tasks[peer] = task
-            case Unwatch(peer):
+            case CloseWatch(peer):
                 if (task := self._watch_tasks.pop(peer, None)) is not None:
                     task.cancel()
             case WakeAt(monotonic):
@@ -679,7 +679,7 @@ class ProtocolRunner:
         work.close()
         return None
 
-    async def _watch(self, watch: Watch) -> None:
+    async def _watch(self, watch: OpenWatch) -> None:
         peer, reason, task = watch.peer, "", asyncio.current_task()
 
         def handle_heartbeat(heartbeat: Heartbeat) -> None:

@@ -29,7 +29,7 @@ from gossiper.core.participation import ALONE_INTERVALS, LOCAL_ALONE_INTERVALS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
-from gossiper.member.persistence import Identity, MemberFiles, decode_saved_peers, restore_departed_members
+from gossiper.member.persistence import HostIdentity, MemberFiles, decode_saved_peers, restore_departed_members
 from gossiper.member.port_scan import PortScan
 from gossiper.seeds import ALONE_RELOAD_SECONDS_MAX, ReloadResult, Seeds, compute_backoff_seconds
 from gossiper.transport.base import Handler, Transport
@@ -185,7 +185,7 @@ class Startup:
         return format_endpoint(host, port or parse_endpoint(bound_endpoint)[1])
 
     def _create_shadow_round(
-        self, identity: Identity, endpoint: str, peers: Mapping[str, str], signatures: Signatures | None
+        self, identity: HostIdentity, endpoint: str, peers: Mapping[str, str], signatures: Signatures | None
     ) -> ShadowRound:
         config = ShadowConfig(
             cluster_name=self._config.cluster_name,
@@ -332,7 +332,7 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
     )
 
 
-def _apply_certificate(identity: Identity, tls: Tls, config: GossipConfig) -> Identity:
+def _apply_certificate(identity: HostIdentity, tls: Tls, config: GossipConfig) -> HostIdentity:
     """Return a copy of ``identity`` with a host id that the node's certificate may use.
 
     Raises:
@@ -374,7 +374,7 @@ def _load_signatures(tls: Tls, clock: Callable[[], Now]) -> Signatures:
 # -- generations -------------------------------------------------------------------------------------------------------
 
 
-def _choose_generation(identity: Identity, verdict: ShadowResult, now: Now, files: MemberFiles) -> int:
+def _choose_generation(identity: HostIdentity, verdict: ShadowResult, now: Now, files: MemberFiles) -> int:
     """Return a generation that is greater than all of this node's earlier generations.
 
     Raises:
@@ -399,7 +399,7 @@ def _choose_generation(identity: Identity, verdict: ShadowResult, now: Now, file
     return generation
 
 
-def _find_previous_generation(identity: Identity, verdict: ShadowResult, generation: int) -> int:
+def _find_previous_generation(identity: HostIdentity, verdict: ShadowResult, generation: int) -> int:
     """Return the highest generation of this node's earlier runs, or ``generation`` for an explicit replacement."""
     if verdict.is_replacement:
         return generation  # any data that this node has is not the replaced node's data

@@ -176,7 +176,7 @@ class GossipDigestSyn(_message.Message):
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
         """One digest per endpoint that the sender knows, including itself. The list is never truncated. If `compact` is set,
-        it contains only the endpoints that are not in the roster.
+        it contains only the endpoints that are not in the census.
         """
 
     @_builtins.property
@@ -208,12 +208,12 @@ Global___GossipDigestSyn: _TypeAlias = GossipDigestSyn  # noqa: Y015
 
 @_typing.final
 class CompactDigests(_message.Message):
-    """Digests without endpoint names and generations. A hash identifies the roster, which both sides already know, and the
-    remaining data is sent as columns in roster order. The roster consists of every (endpoint, generation, interval_ms)
-    that was current at the cut time, sorted by the xxh3_128 of the endpoint. An index is a position in the roster, and
+    """Digests without endpoint names and generations. A hash identifies the census, which both sides already know, and the
+    remaining data is sent as columns in census order. The census consists of every (endpoint, generation, interval_ms)
+    that was current at the cut time, sorted by the xxh3_128 of the endpoint. An index is a position in the census, and
     is valid only within one exchange.
 
-    A column has one symbol per roster entry, and each symbol is encoded by its rank in `alphabet`, which lists the most
+    A column has one symbol per census entry, and each symbol is encoded by its rank in `alphabet`, which lists the most
     frequent symbol first. `bits` starts with `rice` bit planes of `count` bits each, which hold the low bits of the
     ranks, plane 0 first. Then, for each entry, it has (rank >> rice) zeros followed by a one. The last byte is padded
     with zeros. An alphabet of one symbol needs no bits. If the alphabet is empty, `bits` holds one raw symbol per byte.
@@ -223,7 +223,7 @@ class CompactDigests(_message.Message):
 
     CUT_BEFORE_MS_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
-    ROSTER_HASH_FIELD_NUMBER: _builtins.int
+    CENSUS_HASH_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
     ALPHABET_FIELD_NUMBER: _builtins.int
     RICE_FIELD_NUMBER: _builtins.int
@@ -237,9 +237,9 @@ class CompactDigests(_message.Message):
     cut_before_ms: _builtins.int
     """The cut time, in milliseconds before as_of_ms. An endpoint that started later is listed in `digests` instead."""
     count: _builtins.int
-    """The number of roster entries, at least 1."""
-    roster_hash: _builtins.bytes
-    """The 16-byte xxh3_128 of the roster, as computed in gossiper/core/exchange/roster.py."""
+    """The number of census entries, at least 1."""
+    census_hash: _builtins.bytes
+    """The 16-byte xxh3_128 of the census, as computed in gossiper/core/exchange/census.py."""
     base: _builtins.int
     """The offset of the heartbeat column. For each entry, both sides compute
     expected = floor((as_of_ms - 1000 * generation) / interval_ms). The symbols mean:
@@ -261,7 +261,7 @@ class CompactDigests(_message.Message):
     """
     @_builtins.property
     def escapes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The heartbeats of the entries with symbol 0, in roster order."""
+        """The heartbeats of the entries with symbol 0, in census order."""
 
     @_builtins.property
     def recent_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -276,7 +276,7 @@ class CompactDigests(_message.Message):
         *,
         cut_before_ms: _builtins.int = ...,
         count: _builtins.int = ...,
-        roster_hash: _builtins.bytes = ...,
+        census_hash: _builtins.bytes = ...,
         base: _builtins.int = ...,
         alphabet: _builtins.bytes = ...,
         rice: _builtins.int = ...,
@@ -290,7 +290,7 @@ class CompactDigests(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "base", b"base", "behind_hash", b"behind_hash", "bits", b"bits", "count", b"count", "cut_before_ms", b"cut_before_ms", "escapes", b"escapes", "recent_gaps", b"recent_gaps", "recent_offsets", b"recent_offsets", "recent_ticks", b"recent_ticks", "rice", b"rice", "roster_hash", b"roster_hash", "states_hash", b"states_hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "base", b"base", "behind_hash", b"behind_hash", "bits", b"bits", "census_hash", b"census_hash", "count", b"count", "cut_before_ms", b"cut_before_ms", "escapes", b"escapes", "recent_gaps", b"recent_gaps", "recent_offsets", b"recent_offsets", "recent_ticks", b"recent_ticks", "rice", b"rice", "states_hash", b"states_hash"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -333,7 +333,7 @@ class GossipDigestAck(_message.Message):
 
     @_builtins.property
     def compact(self) -> Global___CompactAnswer:
-        """The reply to a compact SYN. If it is set, `requests` and `heartbeats` contain only endpoints outside the roster."""
+        """The reply to a compact SYN. If it is set, `requests` and `heartbeats` contain only endpoints outside the census."""
 
     @_builtins.property
     def partial_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartialState]:
@@ -367,7 +367,7 @@ Global___GossipDigestAck: _TypeAlias = GossipDigestAck  # noqa: Y015
 
 @_typing.final
 class CompactAnswer(_message.Message):
-    """The reply to CompactDigests, with columns in the order of the same roster."""
+    """The reply to CompactDigests, with columns in the order of the same census."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -386,7 +386,7 @@ class CompactAnswer(_message.Message):
     rice: _builtins.int
     bits: _builtins.bytes
     differs: _builtins.bool
-    """True if the rosters differ, so that nothing was compared, or if `states_hash` differs. A plain SYN finds the cause."""
+    """True if the censuses differ, so that nothing was compared, or if `states_hash` differs. A plain SYN finds the cause."""
     @_builtins.property
     def escapes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property

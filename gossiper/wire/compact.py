@@ -1,7 +1,7 @@
 """Encodes, decodes and validates compact digests and their replies.
 
 Decoded values satisfy the invariants of ``CompactDigests`` and ``CompactAnswer`` in ``gossiper.core.messages``: columns
-have the expected lengths, indices are ascending and within the roster, and numbers are in [0, ``limits.INTEGER_MAX``).
+have the expected lengths, indices are ascending and within the census, and numbers are in [0, ``limits.INTEGER_MAX``).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def encode_compact_digests(compact: CompactDigests, as_of_ms: int) -> gossip_pb2
     wire = gossip_pb2.CompactDigests(
         cut_before_ms=as_of_ms - compact.cut_ms,
         count=compact.count,
-        roster_hash=compact.roster_hash,
+        census_hash=compact.census_hash,
         base=compact.base,
         behind_hash=compact.behind_hash,
         recent_ticks=compact.recent_ticks,
@@ -68,9 +68,9 @@ def decode_compact_digests(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> Co
     """
     count = wire.count
     if not 1 <= count <= limits.ENDPOINTS_MAX:
-        _reject(f"a roster must have 1 to {limits.ENDPOINTS_MAX} entries, got {count}")
-    if len(wire.roster_hash) != _HASH_BYTES:
-        _reject(f"the roster hash must have {_HASH_BYTES} bytes, got {len(wire.roster_hash)}")
+        _reject(f"a census must have 1 to {limits.ENDPOINTS_MAX} entries, got {count}")
+    if len(wire.census_hash) != _HASH_BYTES:
+        _reject(f"the census hash must have {_HASH_BYTES} bytes, got {len(wire.census_hash)}")
     if not -_BASE_MAGNITUDE_MAX < wire.base < _BASE_MAGNITUDE_MAX:
         _reject(f"base must be between -2**61 and 2**61, got {wire.base}")
     if wire.cut_before_ms > as_of_ms:
@@ -81,7 +81,7 @@ def decode_compact_digests(wire: gossip_pb2.CompactDigests, as_of_ms: int) -> Co
     return CompactDigests(
         cut_ms=as_of_ms - wire.cut_before_ms,
         count=count,
-        roster_hash=wire.roster_hash,
+        census_hash=wire.census_hash,
         base=wire.base,
         symbols=symbols,
         escapes=escapes,
@@ -104,7 +104,7 @@ def decode_compact_reply(wire: gossip_pb2.CompactAnswer, syn_digests: CompactDig
         symbols = _decode_symbols(wire.alphabet, wire.rice, wire.bits, syn_digests.count)
     index, versions = _decode_indexed_versions(wire.request_gaps, wire.request_versions, syn_digests.count)
     if len(wire.lagging_heartbeats) > syn_digests.count:
-        _reject(f"got {len(wire.lagging_heartbeats)} lagging_heartbeats for a roster of {syn_digests.count} entries")
+        _reject(f"got {len(wire.lagging_heartbeats)} lagging_heartbeats for a census of {syn_digests.count} entries")
     lagging_heartbeats = _decode_numbers("lagging_heartbeats", wire.lagging_heartbeats)
     return CompactAnswer(
         symbols, _decode_escapes(symbols, wire.escapes), index, versions, lagging_heartbeats, wire.differs
@@ -121,7 +121,7 @@ def _encode_gaps(index: Int64Column) -> list[int]:
 def _decode_indexed_versions(
     gaps: Sequence[int], versions: Sequence[int], count: int
 ) -> tuple[Int64Column, Int64Column]:
-    """Decode a gap-encoded list of roster indices and the corresponding ``states_version`` values."""
+    """Decode a gap-encoded list of census indices and the corresponding ``states_version`` values."""
     if len(gaps) != len(versions):
         _reject(f"expected one states_version per index, got {len(gaps)} indices and {len(versions)} versions")
     return _decode_gaps(gaps, count), _decode_numbers("states_versions", versions)
@@ -131,11 +131,11 @@ def _decode_gaps(gaps: Sequence[int], count: int) -> Int64Column:
     if not gaps:
         return _EMPTY_COLUMN
     if len(gaps) > count:
-        _reject(f"got {len(gaps)} indices for a roster of {count} entries")
+        _reject(f"got {len(gaps)} indices for a census of {count} entries")
     # Each gap has 32 bits and there are at most 100,000 of them, so the sum cannot overflow.
     index: Int64Column = np.cumsum(np.array(gaps, dtype=np.int64) + 1) - 1
     if int(index[-1]) >= count:
-        _reject(f"index {int(index[-1])} is out of range for a roster of {count} entries")
+        _reject(f"index {int(index[-1])} is out of range for a census of {count} entries")
     return index
 
 

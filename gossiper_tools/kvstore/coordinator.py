@@ -181,7 +181,7 @@ class Placement:
         return complete_replicas, min(required, len(complete_replicas))
 
 
-class Replica(Protocol):
+class ReplicaHandle(Protocol):
     """A local or remote replica. Every method returns or raises :class:`KvStoreError` within a bounded time."""
 
     async def read_versions(self, keys: Sequence[bytes]) -> Sequence[int]:
@@ -218,7 +218,7 @@ class Coordinator:
         *,
         local_endpoint: str,
         get_placement: Callable[[], Placement],
-        get_replica: Callable[[str], Replica],
+        get_replica: Callable[[str], ReplicaHandle],
         wall_clock: Callable[[], float],
         write_timeout_seconds: float,
         read_timeout_seconds: float,
@@ -299,7 +299,7 @@ class Coordinator:
     ) -> None:
         """Send rows to all live replicas, and wait until a majority has them on disk."""
 
-        async def apply(replica: Replica) -> None:
+        async def apply(replica: ReplicaHandle) -> None:
             await replica.apply_rows(rows, is_read_repair=is_read_repair)
 
         endpoints = placement.select_write_replicas()
@@ -334,7 +334,7 @@ class Coordinator:
         rows: dict[bytes, Row] = {}
         remaining_keys = list(dict.fromkeys(keys))
 
-        async def read(replica: Replica) -> Sequence[Row | None]:
+        async def read(replica: ReplicaHandle) -> Sequence[Row | None]:
             return await replica.read_rows(remaining_keys)
 
         while remaining_keys:
@@ -346,7 +346,7 @@ class Coordinator:
         return [rows.get(key) for key in keys]
 
     async def _read_from_majority(
-        self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], deadline: float
+        self, placement: Placement, call: Callable[[ReplicaHandle], Awaitable[_T]], deadline: float
     ) -> tuple[Placement, list[_T]]:
         try:
             return await self._query_majority(placement, call, deadline)
@@ -428,7 +428,7 @@ class Coordinator:
     # --- Replica calls ---
 
     async def _query_majority(
-        self, placement: Placement, call: Callable[[Replica], Awaitable[_T]], deadline: float
+        self, placement: Placement, call: Callable[[ReplicaHandle], Awaitable[_T]], deadline: float
     ) -> tuple[Placement, list[_T]]:
         """Return the responses of a read quorum, and the placement under which all of them were given."""
         while True:  # Each round waits for a peer, so the deadline ends the loop.
@@ -442,7 +442,7 @@ class Coordinator:
         self,
         endpoints: Iterable[str],
         required: int,
-        call: Callable[[Replica], Awaitable[_T]],
+        call: Callable[[ReplicaHandle], Awaitable[_T]],
         deadline: float,
         *,
         broadcast: bool = False,
@@ -497,7 +497,7 @@ class Coordinator:
         return endpoint != self._local_endpoint, self._last_slow_at.get(endpoint, 0.0), endpoint < self._local_endpoint
 
     def _start_call(
-        self, endpoint: str, call: Callable[[Replica], Awaitable[_T]], *, is_write: bool
+        self, endpoint: str, call: Callable[[ReplicaHandle], Awaitable[_T]], *, is_write: bool
     ) -> asyncio.Task[_T]:
         async def run() -> _T:
             try:

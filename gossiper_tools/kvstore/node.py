@@ -41,7 +41,7 @@ from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, DescribePeer, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.commit_marker import MARKER_NAME
 from gossiper_tools.kvstore.config import KEYSPACE, ROWS_COMPLETE_UNTIL_KEY, KvStoreConfig
-from gossiper_tools.kvstore.coordinator import Coordinator, Replica, compute_majority
+from gossiper_tools.kvstore.coordinator import Coordinator, ReplicaHandle, compute_majority
 from gossiper_tools.kvstore.environment import Environment
 from gossiper_tools.kvstore.errors import KvStoreError, NotEnoughReplicasError, StartError
 from gossiper_tools.kvstore.limits import ANNOUNCE_INTERVAL_SECONDS
@@ -257,7 +257,7 @@ class KvStoreNode:
         config, endpoint = self.config, self.gossiper.endpoint
         await self._initialize_bootstrap(bootstrap)
         self.gossiper.metrics.add_source(partial(_collect_samples, self.store, replica), metrics.TEXTS)
-        replicas: dict[str, Replica] = {endpoint: replica}
+        replicas: dict[str, ReplicaHandle] = {endpoint: replica}
         self.coordinator = Coordinator(
             local_endpoint=endpoint,
             get_placement=self.membership.placement,

@@ -48,7 +48,7 @@ _PARTITION_POLL_SECONDS: Final = 0.1
 
 
 class RemoteReplica:
-    """A :class:`~gossiper_tools.kvstore.coordinator.Replica` that forwards each call to another node.
+    """A :class:`~gossiper_tools.kvstore.coordinator.ReplicaHandle` that forwards each call to another node.
 
     Args:
         endpoint: The endpoint of the other node.

@@ -56,7 +56,7 @@ def compute_size_bytes(rows: Sequence[Row]) -> int:
 
 
 class LocalReplica:
-    """A :class:`~gossiper_tools.kvstore.coordinator.Replica` backed by a store in this process.
+    """A :class:`~gossiper_tools.kvstore.coordinator.ReplicaHandle` backed by a store in this process.
 
     Args:
         store: The row store.

@@ -24,8 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
-from antientropy.repair.rpc.transport import METHODS, CallError
-from antientropy.repair.rpc.transport import GrpcTransport as RepairTransport
+from antientropy.repair.rpc.transport import METHODS, CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
 from gossiper import AsyncGossiper, GossipConfig, TransportError
 from gossiper.core.messages import Heartbeat, Sender, WatchRequest
@@ -194,7 +193,7 @@ async def make_call(world: World, caller: str, endpoint: str) -> Call:
         gossip, _ = await world.start_gossip(tls)
         return lambda: gossip.fetch_revocations(endpoint, DEADLINE_SECONDS)
     if caller.startswith("repair"):
-        connection = (await stack.enter_async_context(closing_async(RepairTransport(tls)))).connect(endpoint)
+        connection = (await stack.enter_async_context(closing_async(GrpcPeerTransport(tls)))).connect(endpoint)
         if caller == "repair":
             return lambda: connection.unary("Close", repair_pb2.CloseRequest(), DEADLINE_SECONDS)
         if caller == "repair upload":
@@ -357,7 +356,7 @@ async def test_calls_to_a_revoked_server_are_ended(world: World) -> None:
     tls, peer, streamer = world.make_tls(), await world.serve(world.issue()), await world.serve(world.issue())
     channels, repair = (
         world.make_channels(tls),
-        await world.stack.enter_async_context(closing_async(RepairTransport(tls))),
+        await world.stack.enter_async_context(closing_async(GrpcPeerTransport(tls))),
     )
     call = asyncio.create_task(ping(channels, peer.endpoint, "/a/Hang", seconds=5))
     stream = repair.connect(streamer.endpoint).response_stream("Fetch", repair_pb2.FetchRequest(), 5, 5)

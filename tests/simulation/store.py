@@ -189,7 +189,7 @@ class StoreMachine(Machine, Environment):
             gossiper,
             SynchronousReplica(store, tree_depth=self.rng.choice([1, 2, 3])),
             membership,
-            transport=repair_transport.MemoryTransport(self.network, self.endpoint),
+            transport=repair_transport.MemoryPeerTransport(self.network, self.endpoint),
             random=Random(self.rng.random()),
             clock=self.wall_clock,
             **(options | {"listen_admin": None}),

@@ -9,7 +9,7 @@ from random import Random
 
 from gossiper.core.effects import Count, ReplyReceived, RequestReceived, RoundDue, Send, SendReply
 from gossiper.core.engine import CAPABILITIES, EngineConfig, GossipEngine
-from gossiper.core.exchange.roster import Roster, compute_cut
+from gossiper.core.exchange.census import Census, compute_cut
 from gossiper.core.messages import (
     EndpointState,
     GossipDigestAck,
@@ -143,8 +143,8 @@ def build_first_syn(node: GossipEngine, peer: str = B, now: Now = NOW, *, plain:
     return node._digests.build_plain_syn() if plain else node._digests.build_syn(peer)
 
 
-def get_roster(node: GossipEngine, cut_ms: int = CUT_MS) -> Roster:
-    return node._digests._rosters.get(cut_ms)
+def get_census(node: GossipEngine, cut_ms: int = CUT_MS) -> Census:
+    return node._digests._censuses.get(cut_ms)
 
 
 ExchangeMessage = GossipDigestSyn | GossipDigestAck | GossipDigestAck2

@@ -13,11 +13,13 @@ from random import Random
 from typing import Any
 
 from gossiper.core.effects import (
+    CloseWatch,
     Effect,
     EngineEvent,
     GenerationPersisted,
     HeartbeatReceived,
     Notify,
+    OpenWatch,
     PersistGeneration,
     ReplyReceived,
     RequestReceived,
@@ -27,9 +29,7 @@ from gossiper.core.effects import (
     SendHeartbeat,
     SendReply,
     TimerDue,
-    Unwatch,
     WakeAt,
-    Watch,
     WatchEnded,
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
@@ -112,10 +112,10 @@ class Cluster:
             if isinstance(effect, Send):
                 self.sent_counts[type(effect.request).__name__] += 1
                 self._deliver(endpoint, effect)
-            elif isinstance(effect, Watch):
+            elif isinstance(effect, OpenWatch):
                 self.sent_counts["WatchRequest"] += 1
                 self._open_stream(endpoint, effect)
-            elif isinstance(effect, Unwatch):
+            elif isinstance(effect, CloseWatch):
                 self.streams.pop((endpoint, effect.peer), None)
             elif isinstance(effect, SendHeartbeat):
                 for link, stream in list(self.streams.items()):
@@ -149,7 +149,7 @@ class Cluster:
             reply_effect = next(effect for effect in effects if isinstance(effect, SendReply))
             self.dispatch(source, ReplyReceived(send.peer, send.request, reply_effect.reply))
 
-    def _open_stream(self, source: str, watch: Watch) -> None:
+    def _open_stream(self, source: str, watch: OpenWatch) -> None:
         link = (source, watch.peer)
         stream = self.streams[link] = Stream(None, watch.request.count + 1, self.time + watch.timeout_seconds)
         if link in self.refused_links:

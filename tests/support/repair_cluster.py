@@ -22,7 +22,7 @@ from antientropy import (
     Row,
     TokenRange,
 )
-from antientropy.testing.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
 Store = MemoryRowStore | LmdbRowStore
@@ -123,7 +123,7 @@ class Cluster:
             {"kv": store},
             RingMembership(endpoint, self.ring),
             config,
-            transport=MemoryTransport(self.network, endpoint),
+            transport=MemoryPeerTransport(self.network, endpoint),
             random=random.Random(endpoint),
             clock=self.clock,
         )

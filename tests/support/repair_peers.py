@@ -28,7 +28,7 @@ from antientropy.repair.rpc.client import PeerClient, RetryPolicy
 from antientropy.repair.rpc.transport import METHODS, MethodKind
 from antientropy.replica.indexed import Replica
 from antientropy.stores.memory import MemoryRowStore
-from antientropy.testing.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
@@ -141,7 +141,7 @@ class PeerNetwork:
             {"kv": replica},
             ring,
             RepairConfig(**{**CONFIG, **config}),
-            transport=MemoryTransport(self.network, endpoint),
+            transport=MemoryPeerTransport(self.network, endpoint),
             executor=self.executor,
             random=self.random,
             throttle=record_size,
@@ -176,7 +176,7 @@ class PeerNetwork:
     ) -> PeerClient:
         return PeerClient(
             node.endpoint,
-            MemoryTransport(self.network, owner).connect(node.endpoint),
+            MemoryPeerTransport(self.network, owner).connect(node.endpoint),
             keyspace="kv",
             token_range=token_range,
             session=session or self.new_session_id(),
@@ -206,7 +206,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 async def send_raw_request(peers: PeerNetwork, node: Node, method: str, request: Message) -> Any:
     """Send a request without a `PeerClient` and return the response, or the last message of a response stream."""
-    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(node.endpoint)
+    connection = MemoryPeerTransport(peers.network, "127.0.0.1:6666").connect(node.endpoint)
     if METHODS[method].kind is MethodKind.UNARY:
         return await connection.unary(method, request, 5)
     return [response async for response in connection.response_stream(method, request, 5, 5)][-1]

@@ -61,7 +61,7 @@ class ShardedCluster:
                     version_at=lambda seconds: int(seconds * 1e6), propagation_delay_seconds=5, vouch_step_seconds=1
                 ),
                 schedule=SchedulerSettings(enabled=False),
-                transport=repair_transport.MemoryTransport(self.network, config.listen),
+                transport=repair_transport.MemoryPeerTransport(self.network, config.listen),
                 random=random.Random(number),
                 clock=self.now,
             )

@@ -9,18 +9,18 @@ from random import Random
 from typing import Any
 
 from gossiper.core.effects import (
+    CloseWatch,
     Effect,
     EngineEvent,
     HeartbeatReceived,
+    OpenWatch,
     ReplyReceived,
     RequestReceived,
     RoundDue,
     Send,
     SendFailed,
     TimerDue,
-    Unwatch,
     WakeAt,
-    Watch,
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.events import EndpointView
@@ -191,9 +191,9 @@ class EngineDriver(StateDriver):
                     self.schedule(DEADLINE_SECONDS, SendFailed(peer, request, "deadline"))
                 case Send(peer, request):
                     self.schedule(LATENCY_SECONDS, ReplyReceived(peer, request, self.respond(peer, request)))
-                case Watch(peer):
+                case OpenWatch(peer):
                     self.watched.add(peer)
-                case Unwatch(peer):
+                case CloseWatch(peer):
                     self.watched.discard(peer)
                 case WakeAt(monotonic):
                     self.schedule(monotonic - self.state.now.monotonic, TimerDue())

@@ -25,7 +25,7 @@ from antientropy import (
 )
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.coordinator.coordinator import RepairedCallback
-from antientropy.testing.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
 CONFIG = RepairConfig(
@@ -158,7 +158,7 @@ class TokenRing:
             {"kv": self.stores[endpoint]},
             self.views[endpoint],
             CONFIG,
-            transport=MemoryTransport(self.network, endpoint),
+            transport=MemoryPeerTransport(self.network, endpoint),
             random=Random(f"{endpoint} {self.clock.offset_seconds}"),
             clock=self.clock,
         )

@@ -212,7 +212,7 @@ def _make_rpc_handler(method: Method, handler: PeerHandler) -> grpc.RpcMethodHan
     )
 
 
-class GrpcTransport:
+class GrpcPeerTransport:
     """A :class:`PeerTransport` that uses gRPC and connects lazily.
 
     Args:

@@ -1,4 +1,4 @@
-"""Compact digests, which replace per-endpoint names and numbers with columns in roster order.
+"""Compact digests, which replace per-endpoint names and numbers with columns in census order.
 
 For heartbeats, both nodes compute each endpoint's expected heartbeat from the timestamp in the SYN. The SYN encodes how
 far each actual heartbeat lags behind that, as one small symbol per endpoint.
@@ -20,7 +20,7 @@ from typing import Final
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from gossiper.core.exchange.roster import Roster, Rosters
+from gossiper.core.exchange.census import Census, Censuses
 from gossiper.core.messages import CompactAnswer, CompactDigests, Int64Column, Slots, Symbols
 from gossiper.core.table import EndpointTable, LivenessCode
 from gossiper.core.versions import COUNTER_BITS
@@ -28,7 +28,7 @@ from gossiper.errors import PeerProtocolError
 from gossiper.limits import INTEGER_MAX
 
 #: The reserved symbols. ESCAPE means that the heartbeat is in ``escapes``. BEHIND means that the endpoint is down and a
-#: hash covers its heartbeat. SUPERSEDED means that the generation in the roster has ended.
+#: hash covers its heartbeat. SUPERSEDED means that the generation in the census has ended.
 ESCAPE: Final = 0
 BEHIND: Final = 1
 SUPERSEDED: Final = 2
@@ -39,9 +39,9 @@ BEHIND_TICKS: Final = 120
 #: The number of ticks for which a new version is listed individually. With 10% message loss and no rumours, an update
 #: takes up to 12 intervals to reach all of 1,000 nodes.
 RECENT_TICKS: Final = 12
-#: From this roster size on, the leads in an ACK are multiples of this many ticks, if no member detects failures from
+#: From this census size on, the leads in an ACK are multiples of this many ticks, if no member detects failures from
 #: them. That saves 200 bytes per exchange at 1,000 members, where gossiped heartbeats are about 25 ticks old anyway.
-COARSE_ROSTER_SIZE: Final = 256
+COARSE_CENSUS_SIZE: Final = 256
 COARSE_LEAD_TICKS: Final = 4
 #: The upper bound for heartbeats. Versions are heartbeats times 16 and must stay below ``INTEGER_MAX``.
 _HEARTBEAT_MAX: Final = INTEGER_MAX >> COUNTER_BITS
@@ -62,7 +62,7 @@ StateRequests = list[tuple[int, int]]
 class SentColumns:
     """The data that the initiator of a compact SYN keeps until the ACK arrives."""
 
-    roster: Roster
+    census: Census
     heartbeats: Int64Column
     symbols: Symbols
     local_version: int
@@ -85,31 +85,31 @@ class Differences:
 # -- the SYN -----------------------------------------------------------------------------------------------------------
 
 
-def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[CompactDigests, SentColumns]:
-    """Build the columns of a SYN for a non-empty roster, and the context needed to interpret the ACK."""
-    heartbeats = table.heartbeat[roster.slots]
-    lag = roster.expected_heartbeats(as_of_ms) - heartbeats
-    base = int(lag[max(roster.local_index, 0)])
+def build_compact(table: EndpointTable, census: Census, as_of_ms: int) -> tuple[CompactDigests, SentColumns]:
+    """Build the columns of a SYN for a non-empty census, and the context needed to interpret the ACK."""
+    heartbeats = table.heartbeat[census.slots]
+    lag = census.expected_heartbeats(as_of_ms) - heartbeats
+    base = int(lag[max(census.local_index, 0)])
     lag += BASELINE_SYMBOL - base
     symbols = lag.astype(np.uint8)
     if int(lag.min()) <= SUPERSEDED or int(lag.max()) >= BASELINE_SYMBOL + BEHIND_TICKS:
         is_out_of_range = (lag <= SUPERSEDED) | (lag >= BASELINE_SYMBOL + BEHIND_TICKS)
         symbols[is_out_of_range] = ESCAPE
-        symbols[is_out_of_range & (table.liveness[roster.slots] == LivenessCode.DOWN)] = BEHIND
-    if not roster.is_current:
-        symbols[roster.superseded] = SUPERSEDED
+        symbols[is_out_of_range & (table.liveness[census.slots] == LivenessCode.DOWN)] = BEHIND
+    if not census.is_current:
+        symbols[census.superseded] = SUPERSEDED
     escapes, lagging_heartbeats = EMPTY_COLUMN, EMPTY_COLUMN
     if _has_reserved_symbols(symbols):
         escapes, lagging_heartbeats = heartbeats[symbols == ESCAPE], heartbeats[symbols == BEHIND]
-    versions = _zero_superseded(roster, table.states_version[roster.slots])
+    versions = _zero_superseded(census, table.states_version[census.slots])
     thresholds = _compute_recent_thresholds(symbols, heartbeats, RECENT_TICKS)
     recent_indexes = (versions >= thresholds).nonzero()[0]
     offsets = versions[recent_indexes] - thresholds[recent_indexes]
     versions[recent_indexes] = 0
     compact = CompactDigests(
-        cut_ms=roster.cut_ms,
-        count=len(roster),
-        roster_hash=roster.digest,
+        cut_ms=census.cut_ms,
+        count=len(census),
+        census_hash=census.digest,
         base=base,
         symbols=symbols,
         escapes=escapes,
@@ -117,70 +117,70 @@ def build_compact(table: EndpointTable, roster: Roster, as_of_ms: int) -> tuple[
         recent_ticks=RECENT_TICKS,
         recent_index=recent_indexes,
         recent_offsets=offsets,
-        states_hash=_hash_states(table, roster, symbols, versions, as_of_ms),
+        states_hash=_hash_states(table, census, symbols, versions, as_of_ms),
     )
-    local_version = int(table.states_version[roster.slots[roster.local_index]]) if roster.local_index >= 0 else 0
-    return compact, SentColumns(roster, heartbeats, symbols, local_version)
+    local_version = int(table.states_version[census.slots[census.local_index]]) if census.local_index >= 0 else 0
+    return compact, SentColumns(census, heartbeats, symbols, local_version)
 
 
 # -- the ACK -----------------------------------------------------------------------------------------------------------
 
 
 def compare_compact(
-    table: EndpointTable, rosters: Rosters, compact: CompactDigests, as_of_ms: int, *, is_exact: bool = True
-) -> tuple[CompactAnswer, Roster | None, Differences]:
+    table: EndpointTable, censuses: Censuses, compact: CompactDigests, as_of_ms: int, *, is_exact: bool = True
+) -> tuple[CompactAnswer, Census | None, Differences]:
     """Compare a peer's compact digests with the local state, without modifying that state.
 
-    Unless ``is_exact`` is True, the ACK for a large roster understates each newer heartbeat by up to three ticks.
+    Unless ``is_exact`` is True, the ACK for a large census understates each newer heartbeat by up to three ticks.
 
     Returns:
-        The columns of the ACK, the shared roster and the differences. If the rosters do not match, the roster is None
+        The columns of the ACK, the shared census and the differences. If the censuses do not match, the census is None
         and nothing was compared.
 
     Raises:
         PeerProtocolError: If a heartbeat or version is out of range.
     """
-    roster = rosters.get(compact.cut_ms)
-    if len(roster) != compact.count or roster.digest != compact.roster_hash:
+    census = censuses.get(compact.cut_ms)
+    if len(census) != compact.count or census.digest != compact.census_hash:
         reply = CompactAnswer(_NO_SYMBOLS, EMPTY_COLUMN, EMPTY_COLUMN, EMPTY_COLUMN, EMPTY_COLUMN, differs=True)
         return reply, None, Differences(NO_SLOTS, EMPTY_COLUMN, [])
-    local_heartbeats = _zero_superseded(roster, table.heartbeat[roster.slots])
-    peer_heartbeats = _decode_heartbeats(compact, roster.expected_heartbeats(as_of_ms), local_heartbeats)
-    local_lead = _zero_superseded(roster, local_heartbeats - peer_heartbeats)
+    local_heartbeats = _zero_superseded(census, table.heartbeat[census.slots])
+    peer_heartbeats = _decode_heartbeats(compact, census.expected_heartbeats(as_of_ms), local_heartbeats)
+    local_lead = _zero_superseded(census, local_heartbeats - peer_heartbeats)
     thresholds = _compute_recent_thresholds(compact.symbols, peer_heartbeats, compact.recent_ticks)
     listed_indexes = compact.recent_index
     index, versions, differences = _compare_listed_versions(
-        table, roster, listed_indexes, compact.recent_offsets + thresholds[listed_indexes]
+        table, census, listed_indexes, compact.recent_offsets + thresholds[listed_indexes]
     )
-    settled_versions, recent_indexes = _find_settled_versions(table, roster, compact, thresholds)
+    settled_versions, recent_indexes = _find_settled_versions(table, census, compact, thresholds)
     if len(recent_indexes):
         # These versions are recent locally but not listed in the SYN, so the peer only knows the previous version.
-        recent_indexes = recent_indexes[~roster.superseded[recent_indexes]]
+        recent_indexes = recent_indexes[~census.superseded[recent_indexes]]
         differences.states_to_send += zip(
-            roster.slots[recent_indexes].tolist(), settled_versions[recent_indexes].tolist(), strict=True
+            census.slots[recent_indexes].tolist(), settled_versions[recent_indexes].tolist(), strict=True
         )
-    differs = _hash_states(table, roster, compact.symbols, settled_versions, as_of_ms) != compact.states_hash
-    if roster.local_index >= 0 and not (differs or differences.local_version):
-        differences.local_version = int(settled_versions[roster.local_index])
+    differs = _hash_states(table, census, compact.symbols, settled_versions, as_of_ms) != compact.states_hash
+    if census.local_index >= 0 and not (differs or differences.local_version):
+        differences.local_version = int(settled_versions[census.local_index])
     newer_indexes = (local_lead < 0).nonzero()[0]
-    newer_indexes = newer_indexes[newer_indexes != roster.local_index]
-    differences.newer_slots, differences.newer_heartbeats = roster.slots[newer_indexes], peer_heartbeats[newer_indexes]
+    newer_indexes = newer_indexes[newer_indexes != census.local_index]
+    differences.newer_slots, differences.newer_heartbeats = census.slots[newer_indexes], peer_heartbeats[newer_indexes]
     lagging_heartbeats = local_heartbeats[compact.symbols == BEHIND]
     if not compact.behind_hash or _hash(lagging_heartbeats, as_of_ms) == compact.behind_hash:
         lagging_heartbeats = EMPTY_COLUMN
-    if not is_exact and len(roster) >= COARSE_ROSTER_SIZE:
+    if not is_exact and len(census) >= COARSE_CENSUS_SIZE:
         local_lead -= local_lead % COARSE_LEAD_TICKS
     symbols, escapes = _encode_lead(local_lead)
-    return CompactAnswer(symbols, escapes, index, versions, lagging_heartbeats, differs), roster, differences
+    return CompactAnswer(symbols, escapes, index, versions, lagging_heartbeats, differs), census, differences
 
 
 def _compare_listed_versions(
-    table: EndpointTable, roster: Roster, listed_indexes: Int64Column, peer_versions: Int64Column
+    table: EndpointTable, census: Census, listed_indexes: Int64Column, peer_versions: Int64Column
 ) -> tuple[Int64Column, Int64Column, Differences]:
     """Compare the versions listed in a SYN with the local ones.
 
     Returns:
-        The roster indexes to request, the local version of each, and the differences.
+        The census indexes to request, the local version of each, and the differences.
 
     Raises:
         PeerProtocolError: If a version is out of range.
@@ -189,11 +189,11 @@ def _compare_listed_versions(
         return EMPTY_COLUMN, EMPTY_COLUMN, Differences(NO_SLOTS, EMPTY_COLUMN, [])
     if int(peer_versions.max()) >= INTEGER_MAX:
         raise PeerProtocolError("invalid_field", f"states_version must be below 2**62, got {int(peer_versions.max())}")
-    slots = roster.slots[listed_indexes]
+    slots = census.slots[listed_indexes]
     local_versions, is_current, is_local = (
         table.states_version[slots],
-        ~roster.superseded[listed_indexes],
-        listed_indexes == roster.local_index,
+        ~census.superseded[listed_indexes],
+        listed_indexes == census.local_index,
     )
     is_requested = (peer_versions > local_versions) & is_current & ~is_local
     is_stale = (peer_versions < local_versions) & is_current
@@ -218,14 +218,14 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
     """Return the differences revealed by the reply to a compact SYN."""
     if not (len(reply.symbols) or len(reply.lagging_heartbeats) or len(reply.request_index)):
         return Differences(NO_SLOTS, EMPTY_COLUMN, [])
-    roster, slots = sent.roster, sent.roster.slots
-    is_same_endpoint, is_same_generation = np.ones(len(roster), dtype=np.bool_), ~roster.superseded
-    if table.membership_version != roster.membership_version:
+    census, slots = sent.census, sent.census.slots
+    is_same_endpoint, is_same_generation = np.ones(len(census), dtype=np.bool_), ~census.superseded
+    if table.membership_version != census.membership_version:
         # Since the SYN was sent, endpoints may have restarted or their slots may have been reused.
-        is_same_endpoint = (table.hash_high[slots] == roster.content[:, 0]) & (
-            table.hash_low[slots] == roster.content[:, 1]
+        is_same_endpoint = (table.hash_high[slots] == census.content[:, 0]) & (
+            table.hash_low[slots] == census.content[:, 1]
         )
-        is_same_generation = is_same_endpoint & (table.generation[slots] == roster.generations)
+        is_same_generation = is_same_endpoint & (table.generation[slots] == census.generations)
     newer_slots, heartbeats = NO_SLOTS, EMPTY_COLUMN
     if len(reply.symbols):
         has_newer_heartbeat = (
@@ -236,7 +236,7 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
         )
         ticks = reply.symbols.astype(np.int64) - _NOT_NEWER_SYMBOL
         ticks[reply.symbols == ESCAPE] = reply.escapes
-        newer_slots, heartbeats = roster.slots[has_newer_heartbeat], (sent.heartbeats + ticks)[has_newer_heartbeat]
+        newer_slots, heartbeats = census.slots[has_newer_heartbeat], (sent.heartbeats + ticks)[has_newer_heartbeat]
     states_to_send: StateRequests = []
     if len(reply.lagging_heartbeats) == np.count_nonzero(sent.symbols == BEHIND) > 0:
         behind_indexes = (sent.symbols == BEHIND).nonzero()[0]
@@ -265,11 +265,11 @@ def compare_reply(table: EndpointTable, sent: SentColumns, reply: CompactAnswer)
 # -- columns -----------------------------------------------------------------------------------------------------------
 
 
-def _get_versions(table: EndpointTable, roster: Roster) -> Int64Column:
-    """Return the known ``states_version`` for the generation of each roster entry."""
-    versions: Int64Column = table.states_version[roster.slots]
-    if not roster.is_current:
-        versions[roster.superseded] = table.previous_states_version[roster.slots[roster.superseded]]
+def _get_versions(table: EndpointTable, census: Census) -> Int64Column:
+    """Return the known ``states_version`` for the generation of each census entry."""
+    versions: Int64Column = table.states_version[census.slots]
+    if not census.is_current:
+        versions[census.superseded] = table.previous_states_version[census.slots[census.superseded]]
     return versions
 
 
@@ -287,21 +287,21 @@ def _compute_recent_thresholds(symbols: Symbols, heartbeats: Int64Column, recent
 
 
 def _find_settled_versions(
-    table: EndpointTable, roster: Roster, compact: CompactDigests, thresholds: Int64Column
+    table: EndpointTable, census: Census, compact: CompactDigests, thresholds: Int64Column
 ) -> tuple[Int64Column, Int64Column]:
     """Return each entry's ``states_version`` excluding recent updates, and the indexes of recently updated entries.
 
     An entry's version is 0 if the SYN lists the entry explicitly, if the SYN marks its generation as superseded, or if
     the version history does not reach back far enough.
     """
-    versions = _get_versions(table, roster)
+    versions = _get_versions(table, census)
     versions[compact.recent_index] = 0
     if _has_reserved_symbols(compact.symbols):
         versions[compact.symbols == SUPERSEDED] = 0
     recent_indexes = (versions >= thresholds).nonzero()[0]
     if not len(recent_indexes):
         return versions, recent_indexes
-    slots, limits = roster.slots[recent_indexes], thresholds[recent_indexes]
+    slots, limits = census.slots[recent_indexes], thresholds[recent_indexes]
     settled_versions = np.zeros(len(recent_indexes), dtype=np.int64)
     for older_versions in (table.older_version_3[slots], table.older_version_2[slots], table.older_version_1[slots]):
         settled_versions = np.where(older_versions < limits, older_versions, settled_versions)
@@ -327,10 +327,10 @@ def _decode_heartbeats(
     return peer_heartbeats
 
 
-def _zero_superseded(roster: Roster, column: Int64Column) -> Int64Column:
+def _zero_superseded(census: Census, column: Int64Column) -> Int64Column:
     """Zero the superseded entries of ``column`` in place, and return it."""
-    if not roster.is_current:
-        column[roster.superseded] = 0
+    if not census.is_current:
+        column[census.superseded] = 0
     return column
 
 
@@ -339,11 +339,11 @@ def _has_reserved_symbols(symbols: Symbols) -> bool:
     return int(symbols.min(initial=BASELINE_SYMBOL)) <= SUPERSEDED
 
 
-def _hash_states(table: EndpointTable, roster: Roster, symbols: Symbols, versions: Int64Column, seed: int) -> int:
+def _hash_states(table: EndpointTable, census: Census, symbols: Symbols, versions: Int64Column, seed: int) -> int:
     """Return the hash of ``versions`` followed by the verdicts, which are 0 where the SYN says superseded."""
-    verdicts = table.verdict[roster.slots]
-    if not roster.is_current:
-        verdicts[roster.superseded] = table.previous_verdict[roster.slots[roster.superseded]]
+    verdicts = table.verdict[census.slots]
+    if not census.is_current:
+        verdicts[census.superseded] = table.previous_verdict[census.slots[census.superseded]]
     verdicts[symbols == SUPERSEDED] = 0
     return _hash(np.concatenate((versions, verdicts)), seed)
 

@@ -19,7 +19,7 @@ Peers use compact digests (see ``compact``) if both support them. The label of `
 form of each exchange:
 
 * ``compact`` takes one round trip, plus an ACK2 if states were requested.
-* ``plain`` is used if the peer lacks compact support, there is no roster yet, or compact digests missed a difference.
+* ``plain`` is used if the peer lacks compact support, there is no census yet, or compact digests missed a difference.
 
 An exchange that falls back from compact to plain digests is counted under both labels, and also in
 ``gossiper_exchanges_ended_plain_total``.
@@ -34,6 +34,7 @@ from typing import Final
 import numpy as np
 
 from gossiper.core.effects import Count, Effect, ReplyReceived, Send, SendReply, Warn
+from gossiper.core.exchange.census import Censuses, compute_cut
 from gossiper.core.exchange.compact import (
     EMPTY_COLUMN,
     NO_SLOTS,
@@ -43,7 +44,6 @@ from gossiper.core.exchange.compact import (
     compare_compact,
     compare_reply,
 )
-from gossiper.core.exchange.roster import Rosters, compute_cut
 from gossiper.core.exchange.transfers import Batch, Transfers, measure_state, pack_states
 from gossiper.core.messages import (
     SHADOW_GENERATION,
@@ -189,7 +189,7 @@ class DigestExchange:
         self._state = state
         self._table = state.table
         self._compact = compact
-        self._rosters = Rosters(state.table, state.local_slot)
+        self._censuses = Censuses(state.table, state.local_slot)
         self.has_found_difference = False
         """Whether an exchange has shown a difference other than heartbeats. The engine reads and resets it."""
 
@@ -200,10 +200,10 @@ class DigestExchange:
         slot = self._table.find_slot(peer)
         if self._compact and not is_plain and slot is not None and self._table.supports_compact[slot]:
             as_of_ms = self._state.now.wall_ms
-            roster = self._rosters.get(compute_cut(as_of_ms, int(self._table.interval_ms[self._state.local_slot])))
-            if len(roster):
-                compact, context = build_compact(self._table, roster, as_of_ms)
-                digests = self._table.build_digests(roster.uncovered_slots)
+            census = self._censuses.get(compute_cut(as_of_ms, int(self._table.interval_ms[self._state.local_slot])))
+            if len(census):
+                compact, context = build_compact(self._table, census, as_of_ms)
+                digests = self._table.build_digests(census.uncovered_slots)
                 return self._add_hints(peer, GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context))
         return self._add_hints(peer, self.build_plain_syn())
 
@@ -324,11 +324,11 @@ class DigestExchange:
         compact_differences = Differences(NO_SLOTS, EMPTY_COLUMN, [])
         uncovered_slots: Slots | None = None
         if syn.compact is not None:
-            compact_reply, roster, compact_differences = compare_compact(
-                self._table, self._rosters, syn.compact, syn.as_of_ms, is_exact=state.needs_gossiped_heartbeats()
+            compact_reply, census, compact_differences = compare_compact(
+                self._table, self._censuses, syn.compact, syn.as_of_ms, is_exact=state.needs_gossiped_heartbeats()
             )
             self.has_found_difference |= compact_reply.differs or bool(len(compact_reply.request_index))
-            if roster is None:
+            if census is None:
                 empty_digests = DigestColumns.empty()
                 return [
                     SendReply(
@@ -343,7 +343,7 @@ class DigestExchange:
                         )
                     )
                 ]
-            uncovered_slots = roster.uncovered_slots
+            uncovered_slots = census.uncovered_slots
         plain_differences = compare_digests(state, syn.digests, uncovered_slots)
         effects = self._build_ack(
             syn,
@@ -504,10 +504,10 @@ class DigestExchange:
             self._state.record_peer_knowledge(
                 peer, int(syn.digests.generations[index]), int(syn.digests.states_versions[index])
             )
-        elif isinstance(context, SentColumns) and compact_reply is not None and context.roster.local_index >= 0:
-            index = context.roster.local_index
+        elif isinstance(context, SentColumns) and compact_reply is not None and context.census.local_index >= 0:
+            index = context.census.local_index
             if not (compact_reply.differs or index in compact_reply.request_index.tolist()):
-                self._state.record_peer_knowledge(peer, int(context.roster.generations[index]), context.local_version)
+                self._state.record_peer_knowledge(peer, int(context.census.generations[index]), context.local_version)
 
 
 def _count_deferred_states(deferred_count: int) -> list[Effect]:

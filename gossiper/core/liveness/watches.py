@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from gossiper.core.effects import Effect, Unwatch, Watch
+from gossiper.core.effects import CloseWatch, Effect, OpenWatch
 from gossiper.core.failure_detector import PhiAccrualFailureDetector
 from gossiper.core.messages import WatchRequest
 from gossiper.core.overlay import find_adjacent
@@ -100,7 +100,7 @@ class Watches:
 
     def _cancel(self, slots: list[int]) -> list[Effect]:
         targets = [self.targets.pop(slot) for slot in slots]
-        return [Unwatch(target.endpoint) for target in targets if target.is_open]
+        return [CloseWatch(target.endpoint) for target in targets if target.is_open]
 
     def open(self, slot: int) -> list[Effect]:
         """Return the effect that opens the stream from ``slot``, unless it is open or was opened a moment ago."""
@@ -111,7 +111,7 @@ class Watches:
         lease_seconds = WATCH_HEARTBEATS * self._state.table.interval_ms.item(slot) / 1000
         grace_seconds = float(self._detector.timeout_seconds(np.array([slot], dtype=np.intp))[0])
         request = WatchRequest(self._state.sender, target.generation, WATCH_HEARTBEATS)
-        return [Watch(target.endpoint, request, lease_seconds + grace_seconds)]
+        return [OpenWatch(target.endpoint, request, lease_seconds + grace_seconds)]
 
     def record_arrival(self, slot: int) -> None:
         """Record a heartbeat on the stream from ``slot``."""

@@ -23,7 +23,7 @@ from antientropy import (
     SchedulerSettings,
     TokenRange,
 )
-from antientropy.core.schedule import DAY_SECONDS, PlannedRange, RepairSchedule, Window
+from antientropy.core.schedule import DAY_SECONDS, RangeState, RepairSchedule, Window
 from antientropy.core.tokens import TOKEN_MAX
 from peerkit.rpc.fake_network import Fault, FaultKind
 
@@ -69,8 +69,8 @@ def test_invalid_settings_are_rejected(options: dict[str, object], expected_erro
 
 def make_planned_range(
     token_range: TokenRange = LOW, repaired_at: float | None = None, *dead: str, keyspace: str = "kv"
-) -> PlannedRange:
-    return PlannedRange(keyspace, token_range, frozenset("ab"), repaired_at, dead)
+) -> RangeState:
+    return RangeState(keyspace, token_range, frozenset("ab"), repaired_at, dead)
 
 
 def make_schedule(**settings: float) -> RepairSchedule:

@@ -22,7 +22,7 @@ def test_mixed_cluster_converges_and_counts_both_forms(run_virtual: RunVirtual) 
             compact_nodes = [await cluster.start_node() for _ in range(2)]
             plain_node = await cluster.start_node(digest_form="plain")
             await cluster.converged()
-            await asyncio.sleep(40.0)  # Wait in virtual time for the first roster cut that includes all nodes.
+            await asyncio.sleep(40.0)  # Wait in virtual time for the first census cut that includes all nodes.
             before = [count_messages(member, "syn", "compact", "sent") for member in compact_nodes]
             await compact_nodes[0].publish({"a": "1"})
             await plain_node.publish({"b": "2"})

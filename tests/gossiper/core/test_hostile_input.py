@@ -129,7 +129,7 @@ def is_healthy(cluster: Cluster, size: int) -> bool:
 
 @pytest.fixture(scope="module", params=["compact", "plain", "monitors"])
 def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
-    """Return a cluster of four members. With compact digests, it has run long enough to have a roster."""
+    """Return a cluster of four members. With compact digests, it has run long enough to have a census."""
     cluster = Cluster(0, monitor_policy=MonitorPolicy(count=4 if request.param == "monitors" else 0))
     for member in (A, B, C, D):
         cluster.add(member, values={"CAPABILITIES": f"plain,{request.param}"})

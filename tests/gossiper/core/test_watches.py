@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from state_driver import GENERATION, EngineDriver, build_sender
 
 from gossiper.core.application_states import HEARTBEATS
-from gossiper.core.effects import HeartbeatReceived, SendHeartbeat, ShutdownRequested, Watch, WatchEnded
+from gossiper.core.effects import HeartbeatReceived, OpenWatch, SendHeartbeat, ShutdownRequested, WatchEnded
 from gossiper.core.failure_detector import ArrivalWindows, estimate_heartbeat_time, estimate_heartbeat_times
 from gossiper.core.liveness.watches import WATCH_HEARTBEATS, WATCHES_MAX
 from gossiper.core.messages import EchoRequest, Heartbeat, Liveness, WatchRequest
@@ -44,7 +44,7 @@ def test_complete_stream_is_renewed_and_its_first_message_is_not_a_sample() -> N
     windows, slots = node.monitors.detector.windows, np.array([node.slot(target)])
     count = windows.sample_counts(slots).item()
     (watch,) = node.handle(WatchEnded(target))
-    assert isinstance(watch, Watch)
+    assert isinstance(watch, OpenWatch)
     assert watch.request == WatchRequest(node.state.sender, GENERATION, WATCH_HEARTBEATS)
     assert watch.timeout_seconds > WATCH_HEARTBEATS + 1
     node.handle(HeartbeatReceived(target, Heartbeat(build_sender(target), node.peer_heartbeat)))
@@ -61,7 +61,7 @@ def test_stream_that_ends_immediately_is_reopened_once_per_round(reason: str) ->
     for _ in range(20):
         node.handle(WatchEnded(target, reason))
     node.run(1)
-    assert 1 <= sum(isinstance(effect, Watch) for _, effect in node.effects) <= 2
+    assert 1 <= sum(isinstance(effect, OpenWatch) for _, effect in node.effects) <= 2
 
 
 @pytest.mark.parametrize("flaw", ["endpoint", "generation"])

@@ -27,7 +27,7 @@ from gossiper.member.persistence import (
     IDENTITY_FILE_NAME,
     LOCK_NAME,
     PEERS_FILE_NAME,
-    Identity,
+    HostIdentity,
     MemberFiles,
     _write_with_checksum,
     collect_peer_states,
@@ -50,7 +50,7 @@ def write_member_files(directory: Path, generation: int = 5) -> Path:
     return directory / IDENTITY_FILE_NAME
 
 
-def load_identity(directory: Path) -> Identity:
+def load_identity(directory: Path) -> HostIdentity:
     with MemberFiles(directory) as files:
         return files.load()
 
@@ -71,7 +71,7 @@ def test_the_first_start_has_no_generation_and_a_new_host_id(tmp_path: Path) -> 
         assert first.generation is None
         assert str(uuid.UUID(first.host_id)) == first.host_id
         files.store_generation(7)
-    assert load_identity(tmp_path / "a" / "b") == Identity(7, first.host_id)
+    assert load_identity(tmp_path / "a" / "b") == HostIdentity(7, first.host_id)
 
 
 def test_identity_file_has_the_documented_format(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_directory_belongs_to_one_host_id(tmp_path: Path) -> None:
         assert files.load().host_id == HOST_ID
         with pytest.raises(LocalStateError, match=f"{HOST_ID}.*{OTHER_ID}"):
             files.store_generation(2, OTHER_ID)
-    assert load_identity(tmp_path) == Identity(1, HOST_ID)
+    assert load_identity(tmp_path) == HostIdentity(1, HOST_ID)
 
 
 def test_bit_flips_and_truncation_are_detected(tmp_path: Path) -> None:
@@ -166,7 +166,7 @@ def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
 def test_closed_files_reject_writes(tmp_path: Path) -> None:
     with MemberFiles(tmp_path) as files:
         files.store_generation(5, HOST_ID)
-    assert files.load() == Identity(5, HOST_ID)
+    assert files.load() == HostIdentity(5, HOST_ID)
     writes: list[Callable[[], None]] = [
         lambda: files.store_generation(6),
         lambda: files.store_peers(SENDER, PEERS),
@@ -174,7 +174,7 @@ def test_closed_files_reject_writes(tmp_path: Path) -> None:
     for method in writes:
         with pytest.raises(LocalStateError, match="stopped"):
             method()
-    assert load_identity(tmp_path) == Identity(5, HOST_ID)
+    assert load_identity(tmp_path) == HostIdentity(5, HOST_ID)
 
 
 def test_killed_process_releases_the_lock_even_if_a_forked_child_survives(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def compact_digests(draw: st.DrawFn) -> CompactDigests:
     return CompactDigests(
         cut_ms=AS_OF_MS - draw(st.integers(0, 2**32 - 1)),
         count=count,
-        roster_hash=draw(st.binary(min_size=16, max_size=16)),
+        census_hash=draw(st.binary(min_size=16, max_size=16)),
         base=draw(st.integers(1 - 2**61, 2**61 - 1)),
         symbols=symbols,
         escapes=escapes,
@@ -168,7 +168,7 @@ def test_mutated_bytes_are_valid_or_rejected(data: st.DataObject) -> None:
 VALID_DIGESTS = CompactDigests(
     cut_ms=AS_OF_MS - 20_000,
     count=20,
-    roster_hash=bytes(range(16)),
+    census_hash=bytes(range(16)),
     base=-3,
     symbols=np.array([19, 20, 0, 19, 21, 0, 1, 2, *[19] * 12], dtype=np.uint8),
     escapes=int64([7, 2**62 - 1]),
@@ -212,10 +212,10 @@ def test_valid_samples_round_trip() -> None:
 @pytest.mark.parametrize(
     ("change", "pattern"),
     [
-        (set_fields(count=0), "roster .* got 0"),
-        (set_fields(count=limits.ENDPOINTS_MAX + 1), "roster .* got 100001"),
+        (set_fields(count=0), "census .* got 0"),
+        (set_fields(count=limits.ENDPOINTS_MAX + 1), "census .* got 100001"),
         (set_fields(count=19), "compact column"),
-        (set_fields(roster_hash=bytes(15)), "roster hash .* 15"),
+        (set_fields(census_hash=bytes(15)), "census hash .* 15"),
         (set_fields(base=2**61), "base must"),
         (set_fields(alphabet=b"\x13\x13"), "twice"),
         (set_fields(alphabet=b""), "compact column"),
@@ -306,13 +306,13 @@ def test_the_largest_column_fits_a_message() -> None:
 @pytest.mark.parametrize(
     "wire",
     [
-        WireDigests(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x13"),
-        WireDigests(count=limits.ENDPOINTS_MAX, roster_hash=bytes(16), alphabet=b"\x01"),
-        WireDigests(count=1, roster_hash=bytes(16), alphabet=bytes(4_000_000)),
-        WireDigests(count=1, roster_hash=bytes(16), bits=bytes(4_000_000)),
-        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", escapes=[1] * 4_000_000),
-        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0] * 4_000_000),
-        WireDigests(count=1, roster_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0], recent_offsets=[0] * 4_000_000),
+        WireDigests(count=limits.ENDPOINTS_MAX, census_hash=bytes(16), alphabet=b"\x13"),
+        WireDigests(count=limits.ENDPOINTS_MAX, census_hash=bytes(16), alphabet=b"\x01"),
+        WireDigests(count=1, census_hash=bytes(16), alphabet=bytes(4_000_000)),
+        WireDigests(count=1, census_hash=bytes(16), bits=bytes(4_000_000)),
+        WireDigests(count=1, census_hash=bytes(16), alphabet=b"\x13", escapes=[1] * 4_000_000),
+        WireDigests(count=1, census_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0] * 4_000_000),
+        WireDigests(count=1, census_hash=bytes(16), alphabet=b"\x13", recent_gaps=[0], recent_offsets=[0] * 4_000_000),
     ],
     ids=["many", "many behind", "alphabet", "bits", "escapes", "gaps", "offsets"],
 )

@@ -18,8 +18,8 @@ from compact_pairs import (
     B,
     ExchangeResult,
     build_first_syn,
+    get_census,
     get_known_states,
-    get_roster,
     introduce,
     make_endpoint,
     make_engine,
@@ -34,8 +34,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
+import gossiper.core.exchange.census as census_module
 import gossiper.core.exchange.compact as compact_module
-import gossiper.core.exchange.roster as roster_module
 from gossiper.core.effects import Count, ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import CAPABILITIES, GossipEngine
 from gossiper.core.messages import (
@@ -114,12 +114,12 @@ def test_lagging_and_very_large_heartbeats_are_exchanged_correctly() -> None:
     assert get_known_states(one)[make_endpoint(100)][1] == 8
 
 
-@pytest.mark.parametrize("differs", ["roster", "states"])
+@pytest.mark.parametrize("differs", ["census", "states"])
 @pytest.mark.parametrize("jump_seconds", [-20 * YEAR_SECONDS, -3_600, -17, 3_600, 100 * 86_400, 20 * YEAR_SECONDS])
 def test_exchange_survives_a_clock_jump(differs: str, jump_seconds: float) -> None:
     one, other = make_pair(SIZE)
     push_states(
-        one, [make_restarted_state(make_state(7), age_seconds=100) if differs == "roster" else make_state(7, tick=50)]
+        one, [make_restarted_state(make_state(7), age_seconds=100) if differs == "census" else make_state(7, tick=50)]
     )
     result = run_exchange(one, other, later=Now(MONOTONIC, WALL + jump_seconds))
     assert result.forms[:2] == ["sync", "ackc"]
@@ -132,7 +132,7 @@ def test_exchange_survives_a_clock_jump(differs: str, jump_seconds: float) -> No
 
 @pytest.mark.parametrize("half", [0, 8])
 @pytest.mark.parametrize("form", ["generation", "endpoint"])
-def test_collision_in_half_of_the_roster_hash_is_detected(
+def test_collision_in_half_of_the_census_hash_is_detected(
     half: int, form: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def colliding_hash(data: bytes) -> bytes:
@@ -140,7 +140,7 @@ def test_collision_in_half_of_the_roster_hash_is_detected(
         digest[half : half + 8] = bytes(8)
         return bytes(digest)
 
-    monkeypatch.setattr(roster_module, "xxh3_128_digest", colliding_hash)
+    monkeypatch.setattr(census_module, "xxh3_128_digest", colliding_hash)
     one, other = make_pair(SIZE)
     if form == "generation":
         push_states(one, [make_restarted_state(make_state(7), age_seconds=100)])
@@ -148,8 +148,8 @@ def test_collision_in_half_of_the_roster_hash_is_detected(
     else:
         push_states(one, [make_state(100)])
         push_states(other, [make_state(101)])
-    assert len(get_roster(one)) == len(get_roster(other))
-    assert get_roster(one).digest[half : half + 8] == get_roster(other).digest[half : half + 8]
+    assert len(get_census(one)) == len(get_census(other))
+    assert get_census(one).digest[half : half + 8] == get_census(other).digest[half : half + 8]
     assert "syn" in run_and_compare_with_plain(one, other, NOW, NOW).forms
     assert get_known_states(one) == get_known_states(other)
 
@@ -303,7 +303,7 @@ def test_future_heartbeats_are_rejected_and_counted() -> None:
     syn = build_first_syn(one)
     assert syn.compact is not None
     local_index = next(
-        i for i, slot in enumerate(get_roster(other).slots) if other.state.table.get_endpoint(int(slot)) == B
+        i for i, slot in enumerate(get_census(other).slots) if other.state.table.get_endpoint(int(slot)) == B
     )
     symbols = np.zeros(syn.compact.count, dtype=np.uint8)
     escapes = np.full(len(symbols), 2**58 - 1, dtype=np.int64)
@@ -380,7 +380,7 @@ def make_slot_swapper(node: GossipEngine, old: str, newcomer: Any) -> Callable[[
     return swap_slot
 
 
-@pytest.mark.parametrize("form", ["heartbeat", "request", "behind", "states", "roster"])
+@pytest.mark.parametrize("form", ["heartbeat", "request", "behind", "states", "census"])
 def test_late_reply_does_not_affect_the_new_owner_of_a_slot(form: str) -> None:
     """A late reply is not applied to a slot's new owner, even if the old and new owners have the same generation."""
     one, other = make_pair(SIZE)
@@ -395,7 +395,7 @@ def test_late_reply_does_not_affect_the_new_owner_of_a_slot(form: str) -> None:
                 node.state.table.set_liveness(node.state.table.find_slots((make_endpoint(200),))[0], LivenessCode.DOWN)
         case "states":
             push_states(one, [make_state(7, values=[("x", "1")], tick=50)])
-        case "roster":
+        case "census":
             push_states(one, [make_restarted_state(make_state(8), age_seconds=100)])
     victim = make_endpoint(200) if form == "behind" else make_endpoint(7)
     newcomer = make_state(100, heartbeat=990)

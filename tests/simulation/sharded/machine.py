@@ -110,7 +110,7 @@ class ShardedMachine(Machine):
             replication_factor=self.replication_factor,
             config=_REPAIR_CONFIG,
             schedule=self._schedule,
-            transport=repair_transport.MemoryTransport(self.network, self.endpoint),
+            transport=repair_transport.MemoryPeerTransport(self.network, self.endpoint),
             random=Random(self.rng.random()),
             clock=lambda: self.clock.now().wall,
         )

@@ -41,7 +41,7 @@ from antientropy.repair.rpc.codec import OpenSession
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
-from antientropy.testing.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, FaultKind
 
@@ -202,7 +202,7 @@ async def test_replayed_messages_of_closed_session_have_no_effect(peers: PeerNet
     remote.store.apply([replace(make_row(2), version=5, value=b"newer")])
     rows = remote.rows()
     peers.network.faults = lambda _crossing: None
-    connection = MemoryTransport(peers.network, "127.0.0.1:9000").connect(remote.endpoint)
+    connection = MemoryPeerTransport(peers.network, "127.0.0.1:9000").connect(remote.endpoint)
     statuses = set()
     for crossing in requests:
         if crossing.method == "Push":
@@ -241,7 +241,7 @@ async def test_out_of_order_compare_is_rejected(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote)
     await client.compare(EMPTY_ROOT)
-    connection = MemoryTransport(peers.network, "127.0.0.1:9000").connect(remote.endpoint)
+    connection = MemoryPeerTransport(peers.network, "127.0.0.1:9000").connect(remote.endpoint)
     second = pb.CompareRequest(session=client.session, sequence=1)
     first_response = await connection.unary("Compare", second, 5)
     assert await connection.unary("Compare", second, 5) == first_response, "a duplicate must get the same response"

@@ -18,8 +18,8 @@ from antientropy.errors import PeerError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient
-from antientropy.repair.rpc.transport import CallError, GrpcTransport, register
-from antientropy.testing.transport import MemoryTransport
+from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport, register
+from antientropy.testing.transport import MemoryPeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
 
@@ -99,7 +99,7 @@ async def test_session_range_cannot_be_changed(peers: PeerNetwork) -> None:
 async def test_fetch_rejects_invalid_tokens(peers: PeerNetwork, tokens: bytes) -> None:
     remote = peers.add_node([make_row(1)])
     await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
-    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
+    connection = MemoryPeerTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
     stream = connection.response_stream("Fetch", pb.FetchRequest(session=SESSION, tokens=tokens), 5, 5)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
         await anext(stream)
@@ -133,7 +133,7 @@ async def test_invalid_chunk_aborts_stream_and_is_not_applied(peers: PeerNetwork
         yield pb.PushRequest(session=SESSION, rows=make_chunk(make_row(2)))
         yield second
 
-    connection = MemoryTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
+    connection = MemoryPeerTransport(peers.network, "127.0.0.1:6666").connect(remote.endpoint)
     with pytest.raises(CallError, match="INVALID_ARGUMENT"):
         await connection.request_stream("Push", requests(), 5, 5)
     assert remote.rows() == [make_row(1), make_row(2)]
@@ -149,7 +149,7 @@ async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetw
     register(server, remote.service)
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    transport = GrpcTransport()
+    transport = GrpcPeerTransport()
     statistics = RepairStatistics()
     client = PeerClient(
         endpoint,

@@ -18,14 +18,14 @@ from antientropy.repair.rpc.transport import (
     METHODS,
     SERVICE_NAME,
     CallError,
-    GrpcTransport,
+    GrpcPeerTransport,
     MethodKind,
     PeerConnection,
     PeerTransport,
     _translate_errors,
     register,
 )
-from antientropy.testing.transport import MemoryTransport, serve
+from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
@@ -101,7 +101,7 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     if request.param == "memory":
         network = MemoryNetwork()
         serve(network, REMOTE, echo)
-        transport = MemoryTransport(network, LOCAL)
+        transport = MemoryPeerTransport(network, LOCAL)
         yield Harness(echo, transport.connect(REMOTE), transport, network, malformed_reports)
         await network.close()
         return
@@ -109,7 +109,7 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     register(server, echo)
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    grpc_transport = GrpcTransport()
+    grpc_transport = GrpcPeerTransport()
     try:
         connection = grpc_transport.connect(endpoint)
         assert connection.endpoint == endpoint
@@ -295,7 +295,7 @@ async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: 
         options.update(kwargs["options"])
 
     monkeypatch.setattr("grpc.aio.insecure_channel", fake_channel)
-    await GrpcTransport()._channels.call("127.0.0.1:7000", lambda _channel, _seconds: asyncio.sleep(0), 1)
+    await GrpcPeerTransport()._channels.call("127.0.0.1:7000", lambda _channel, _seconds: asyncio.sleep(0), 1)
     assert options["grpc.max_reconnect_backoff_ms"] <= 2_000
     assert options["grpc.enable_http_proxy"] == 0
 

@@ -1,4 +1,4 @@
-"""Tests that a roster depends only on the states that a node has received, and not on their order of arrival."""
+"""Tests that a census depends only on the states that a node has received, and not on their order of arrival."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from compact_pairs import (
     AS_OF_MS,
     CUT_MS,
     A,
+    get_census,
     get_known_states,
-    get_roster,
     make_endpoint,
     make_engine,
     make_host_id,
@@ -27,7 +27,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
-from gossiper.core.exchange.roster import ROSTER_EXPIRY_MS, ROSTERS_MAX
+from gossiper.core.exchange.census import CENSUS_EXPIRY_MS, CENSUSES_MAX
 from gossiper.core.messages import EndpointState, GossipDigestSyn
 from gossiper.core.table import LivenessCode
 from gossiper.core.versions import REMOVAL_STEP
@@ -58,7 +58,7 @@ def make_histories() -> list[list[EndpointState]]:
     for number in (16, 24):
         histories[number].append(make_removed_state(histories[number][0], seconds_ago=4 if number == 16 else 100))
     histories[17].append(make_left_state(17, expire_ms=AS_OF_MS + GONE_EXPIRE_SECONDS * 1000))
-    histories[25].append(make_left_state(25, expire_ms=AS_OF_MS + ROSTER_EXPIRY_MS // 2))
+    histories[25].append(make_left_state(25, expire_ms=AS_OF_MS + CENSUS_EXPIRY_MS // 2))
     # Node 33 moved to a new address, where its higher generation wins.
     histories.append([make_state(50, ids=33, age_seconds=8)])
     return histories
@@ -66,8 +66,8 @@ def make_histories() -> list[list[EndpointState]]:
 
 @settings(max_examples=scale_for_soak(20), deadline=None)
 @given(rng=st.randoms(use_true_random=False))
-def test_roster_is_independent_of_learning_order(rng: Random) -> None:
-    """The roster is the same for any interleaving of updates, as long as each endpoint's states arrive in order."""
+def test_census_is_independent_of_learning_order(rng: Random) -> None:
+    """The census is the same for any interleaving of updates, as long as each endpoint's states arrive in order."""
     nodes = [make_engine(A), make_engine(A)]
     for node in nodes:
         histories = [list(history) for history in make_histories()]
@@ -77,26 +77,26 @@ def test_roster_is_independent_of_learning_order(rng: Random) -> None:
             if not history:
                 histories.remove(history)
             if rng.random() < 0.2:
-                get_roster(node)  # A roster that is cached here must be invalidated later.
+                get_census(node)  # A census that is cached here must be invalidated later.
     for cut_ms in (CUT_MS, CUT_MS - 32_000, CUT_MS + 16_000, AS_OF_MS - 100_000):
-        first, second = (get_roster(node, cut_ms) for node in nodes)
+        first, second = (get_census(node, cut_ms) for node in nodes)
         assert first.digest == second.digest
         assert np.array_equal(first.content, second.content)
     assert get_known_states(nodes[0]) == get_known_states(nodes[1])
 
 
-def test_roster_cache_evicts_least_recently_used() -> None:
+def test_census_cache_evicts_least_recently_used() -> None:
     """A peer that requests many cuts, or whose clock is years ahead, cannot occupy the cache permanently."""
     node = make_engine(A)
-    first = get_roster(node)
+    first = get_census(node)
     for number in range(100):
-        get_roster(node, CUT_MS + 365 * DAY_MS + number)
+        get_census(node, CUT_MS + 365 * DAY_MS + number)
         if number % 3 == 0:
-            assert get_roster(node) is first
-    assert len(node._digests._rosters._cache) == ROSTERS_MAX
-    for number in range(ROSTERS_MAX):
-        get_roster(node, number)
-    assert get_roster(node) is not first
+            assert get_census(node) is first
+    assert len(node._digests._censuses._cache) == CENSUSES_MAX
+    for number in range(CENSUSES_MAX):
+        get_census(node, number)
+    assert get_census(node) is not first
 
 
 # -- changes after the cut --------------------------------------------------------------------------------------------

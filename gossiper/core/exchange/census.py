@@ -1,10 +1,10 @@
-"""Rosters: endpoint lists that two nodes derive independently, so that columns can refer to endpoints by index.
+"""Censuses: endpoint lists that two nodes derive independently, so that columns can refer to endpoints by index.
 
-A roster lists each endpoint with the generation that was current at a *cut*. The cut is at least 16 intervals in the
-past, so every node has learned of those generations. Nodes that agree on the state at the cut have the same roster,
+A census lists each endpoint with the generation that was current at a *cut*. The cut is at least 16 intervals in the
+past, so every node has learned of those generations. Nodes that agree on the state at the cut have the same census,
 regardless of what they have learned since. Endpoints that joined or restarted after the cut are sent as plain digests.
 
-A roster excludes endpoints for which only the address is known. It also excludes those that will be forgotten soon,
+A census excludes endpoints for which only the address is known. It also excludes those that will be forgotten soon,
 because nodes forget them at slightly different times.
 """
 
@@ -21,15 +21,15 @@ from gossiper.core.table import EndpointTable
 
 #: The minimum age of a cut, in intervals. The maximum age is twice this. Without rumours, an update reaches all of
 #: 1,000 nodes within 8 intervals, or within 12 intervals at 10% message loss.
-ROSTER_SETTLE_INTERVALS: Final = 16
-#: The time before its expiry at which an endpoint is dropped from rosters.
-ROSTER_EXPIRY_MS: Final = 300_000
-#: The maximum number of cached rosters. Peers with skewed clocks use different cuts.
-ROSTERS_MAX: Final = 8
+CENSUS_SETTLE_INTERVALS: Final = 16
+#: The time before its expiry at which an endpoint is dropped from censuses.
+CENSUS_EXPIRY_MS: Final = 300_000
+#: The maximum number of cached censuses. Peers with skewed clocks use different cuts.
+CENSUSES_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Roster:
+class Census:
     """The endpoints at one cut, stored as columns and sorted by the xxh3_128 hash of the endpoint."""
 
     cut_ms: int
@@ -48,9 +48,9 @@ class Roster:
     is_current: bool
     """True if no entry is superseded."""
     uncovered_slots: Slots
-    """The slots of endpoints whose current generation is not in the roster."""
+    """The slots of endpoints whose current generation is not in the census."""
     local_index: int
-    """The index of the local node's current generation, or -1 if it is not in the roster."""
+    """The index of the local node's current generation, or -1 if it is not in the census."""
 
     def __len__(self) -> int:
         """Return the number of entries."""
@@ -62,28 +62,28 @@ class Roster:
         return expected
 
 
-class Rosters:
-    """A cache of rosters by cut. Each roster is built on first use and is valid until the membership changes."""
+class Censuses:
+    """A cache of censuses by cut. Each census is built on first use and is valid until the membership changes."""
 
     def __init__(self, table: EndpointTable, local_slot: int) -> None:
         self._table = table
         self._local_slot = local_slot
-        self._cache: dict[int, Roster] = {}
+        self._cache: dict[int, Census] = {}
 
-    def get(self, cut_ms: int) -> Roster:
-        """Return the roster for a cut, building it if necessary."""
-        roster = self._cache.pop(cut_ms, None)
-        if roster is None or roster.membership_version != self._table.membership_version:
-            roster = self._build(cut_ms)
-        self._cache[cut_ms] = roster
-        if len(self._cache) > ROSTERS_MAX:
-            # Evict the least recently used roster. Evicting the oldest cut would favor peers whose clocks run ahead.
+    def get(self, cut_ms: int) -> Census:
+        """Return the census for a cut, building it if necessary."""
+        census = self._cache.pop(cut_ms, None)
+        if census is None or census.membership_version != self._table.membership_version:
+            census = self._build(cut_ms)
+        self._cache[cut_ms] = census
+        if len(self._cache) > CENSUSES_MAX:
+            # Evict the least recently used census. Evicting the oldest cut would favor peers whose clocks run ahead.
             del self._cache[next(iter(self._cache))]
-        return roster
+        return census
 
-    def _build(self, cut_ms: int) -> Roster:
+    def _build(self, cut_ms: int) -> Census:
         table = self._table
-        is_eligible = table.in_use & (table.generation > 0) & (table.expire_ms > cut_ms + ROSTER_EXPIRY_MS)
+        is_eligible = table.in_use & (table.generation > 0) & (table.expire_ms > cut_ms + CENSUS_EXPIRY_MS)
         uses_current = is_eligible & (table.started_ms < cut_ms)
         uses_previous = (
             is_eligible & ~uses_current & (table.previous_generation > 0) & (table.previous_started_ms < cut_ms)
@@ -98,7 +98,7 @@ class Rosters:
         uncovered_slots = table.in_use & (table.generation > 0)
         uncovered_slots[slots[~superseded]] = False
         local_index = ((slots == self._local_slot) & ~superseded).nonzero()[0]
-        return Roster(
+        return Census(
             cut_ms=cut_ms,
             slots=slots,
             membership_version=table.membership_version,
@@ -115,5 +115,5 @@ class Rosters:
 
 def compute_cut(as_of_ms: int, interval_ms: int) -> int:
     """Return the cut in Unix milliseconds: the latest multiple of 16 intervals that is at least 16 intervals old."""
-    settle_ms = ROSTER_SETTLE_INTERVALS * interval_ms
+    settle_ms = CENSUS_SETTLE_INTERVALS * interval_ms
     return max(0, as_of_ms // settle_ms - 1) * settle_ms
