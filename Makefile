@@ -5,7 +5,7 @@
 # It puts kustomize and actionlint in build/ if micromamba or Go is present. TEST_NO_INSTALL=1 prevents all of this.
 # A test whose program is missing is skipped, or fails if TEST_NO_SKIPS=1, as in CI. See scripts/programs.py.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo docs test soak mutate guards bench check format generate setup setup-dev clean
+.PHONY: help cluster demo docs test soak mutate bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
@@ -31,9 +31,6 @@ soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hour
 
 mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
-
-guards: setup-dev  ## Remove each guard that SECURITY.md lists and check that its test fails: ARGS=--help (25 min)
-	@$(PYTHON_IN_VENV) -m scripts.guards $(ARGS)
 
 bench: setup-dev  ## Run the benchmarks (1 hour): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)

@@ -10,6 +10,7 @@ from members import DROP_FAULT, WITH_TLS, Members, adapt_host_id, cluster_of, de
 
 from gossiper import GossipError, LifecycleError
 from gossiper.core.messages import GossipDigestAck2
+from gossiper.testing import MemoryCluster, run
 
 DAY_SECONDS = 86_400.0
 NEW_ENDPOINT = "10.0.0.8:7000"
@@ -232,3 +233,20 @@ async def test_hung_members_do_not_delay_recovery_of_others(cluster: Members) ->
     for node in (d, e):
         cluster.resume(node)
     await cluster.converged()
+
+
+def test_member_that_restarts_with_longer_interval_is_not_convicted() -> None:
+    """The heartbeat intervals of the previous generation do not count against the new one."""
+
+    async def scenario() -> None:
+        async with MemoryCluster(interval_seconds=0.1, failure_detection="heartbeats") as cluster:
+            observer, member = [await cluster.start_node() for _ in range(2)]
+            await asyncio.sleep(10.0)
+            await cluster.kill(member)
+            member = await cluster.restart(member, interval_seconds=2.0)
+            await cluster.converged()
+            for _ in range(200):
+                await asyncio.sleep(0.1)
+                assert observer.is_alive(member.endpoint)
+
+    run(scenario())

@@ -19,6 +19,7 @@ from gossiper_tools.kvstore.commit_marker import MARKER_NAME
 from gossiper_tools.kvstore.config import KEYSPACE
 from gossiper_tools.kvstore.coordinator import Consistency, Mutation
 from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.versions import version_at
 
 KEY, VALUE = b"city", b"Paris"
 
@@ -574,5 +575,47 @@ def test_purge_is_remembered_after_every_node_has_been_refilled(is_empty: bool) 
         await asyncio.sleep(30)
         assert nodes.is_bootstrapping(3)
         assert b"Como" not in [await nodes.get(number, b"lake", Consistency.LOCAL) for number in (1, 2)]
+
+    run_scenario(scenario)
+
+
+def test_node_that_lost_its_rows_rejects_reads_until_it_has_recovered_them() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        await nodes.stop(3)
+        await nodes.put(1, KEY, VALUE)
+        await nodes.machines[2].crash()
+        nodes.machines[2].lose_rows()
+        await nodes.start(3)
+        await nodes.wait_until_alive(1, 3)  # so that node 3 receives the shutdown announcement of node 1
+        await nodes.stop(1)
+        await nodes.start(2)
+        await nodes.wait_until_alive(2, 3)
+        assert isinstance(await nodes.get(3, KEY), str), "the read should fail"
+
+    run_scenario(scenario)
+
+
+def test_write_that_one_read_has_returned_is_returned_by_every_later_read() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        nodes[1].store.apply([Row(KEY, version_at(nodes.machines[1].wall_clock()), VALUE)])
+        assert [await nodes.get(number, KEY) for number in (1, 2)] == [VALUE, VALUE]
+
+    run_scenario(scenario)
+
+
+def test_only_the_majority_accepts_writes_after_the_minority_has_tried_to_replace_a_node() -> None:
+    async def scenario(nodes: SimulatedNodes) -> None:
+        await nodes.start(1, 2, 3)
+        live_host_id = nodes[2].gossiper.host_id
+        nodes.cut_off([1, 4], [2, 3])
+        while len(nodes[1].membership.placement().alive) > 1:
+            await asyncio.sleep(1.0)
+        await nodes.get_start_error(4, replace=live_host_id)
+        await asyncio.sleep(60.0)
+        with pytest.raises(KvStoreError):
+            await nodes.put(1, KEY, VALUE)
+        await nodes.put(3, KEY, VALUE)
 
     run_scenario(scenario)
