@@ -1,1 +1,1 @@
-"""The ``kvstore`` and ``nodetool`` programs, which are built on the gossip and repair libraries."""
+"""The programs ``kvstore`` and ``nodetool``, which use the gossip and repair libraries, and ``tablediff``."""
