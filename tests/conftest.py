@@ -21,7 +21,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -29,6 +29,7 @@ import pytest
 from effort import IS_SOAK
 from hypothesis import find, settings, strategies
 from members import WITH_TLS
+from page_runner import OpenPage, PageRunner
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
@@ -196,6 +197,14 @@ def eventually() -> Callable[..., None]:
         wait_until(condition, description or condition.__qualname__, seconds)
 
     return wait
+
+
+@pytest.fixture
+def open_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenPage]:
+    """Enter an empty directory, and provide ``open_page(name)``, which returns a runner for the page's code."""
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as exit_stack:
+        yield lambda name: PageRunner(name, monkeypatch, exit_stack)
 
 
 @contextmanager

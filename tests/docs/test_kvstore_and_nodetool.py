@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from page_runner import WAIT_SECONDS, OpenPage
 from pages import assert_output_matches, find_code_blocks, find_example
-from walkthrough import WAIT_SECONDS, Walkthrough
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore.config import load_config
@@ -46,9 +46,9 @@ def run_in_background(command: str, log: Path) -> Iterator[subprocess.Popen[str]
 @pytest.mark.process
 @pytest.mark.timeout(400)
 def test_commands_print_the_documented_output(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]
+    open_page: OpenPage, tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]
 ) -> None:
-    store, tool = Walkthrough("kvstore.md", tmp_path, capsys), Walkthrough("nodetool.md", tmp_path, capsys)
+    store, tool = open_page("kvstore.md"), open_page("nodetool.md")
     command, documented = store.take("kvstore cluster")
     log = tmp_path / "cluster.log"
     with run_in_background(f"{command} --base-port 0 --interval-seconds 0.2", log) as cluster:

@@ -16,13 +16,11 @@ from typing import Any
 
 import grpc
 import pytest
-from pages import find_code_blocks
-from shell_sessions import Shell, check_page, read_commands
+from page_runner import OpenPage
+from pages import find_code_blocks, find_sessions
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.cli.main import main as gossiper
-from gossiper_tools.kvstore.cli import main as kvstore
-from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import parse_roles
 
@@ -35,7 +33,7 @@ def enter_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_commands_create_the_documented_certificates(capsys: pytest.CaptureFixture[str]) -> None:
-    for command, _ in read_commands(PAGE):
+    for command, _ in find_sessions(PAGE):
         if command.startswith("gossiper tls"):
             assert gossiper(command.split()[1:]) == 0, command
     assert Tls(Path("tls/10.0.0.2")).identity.hosts == ("10.0.0.2", "db-2.shop.internal")
@@ -49,7 +47,7 @@ def test_commands_create_the_documented_certificates(capsys: pytest.CaptureFixtu
 
 @pytest.mark.process
 def test_guide_shows_real_output(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
+    open_page: OpenPage, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
 ) -> None:
     """One local cluster serves both the first section and the revocations, for which it stands in for ``shop``."""
     start_command = find_code_blocks(PAGE, "sh")[0].splitlines()[-1].removeprefix("kvstore ")
@@ -60,25 +58,23 @@ def test_guide_shows_real_output(
             assert cluster.stdout is not None
             first, _, last = json.loads(cluster.stdout.readline())["nodes"]
             monkeypatch.setenv("KVSTORE_NODE", first["clients"])
-            admin = ["-p", first["admin"].rpartition(":")[2]]
-            shell = Shell({"gossiper": gossiper, "kvstore": kvstore, "nodetool": lambda rest: nodetool(admin + rest)})
+            guide = open_page(PAGE)
+            guide.substitutions = {"127.0.0.1:9042": first["clients"]}
+            guide.default_options["nodetool"] = ["-p", first["admin"].rpartition(":")[2]]
+            while not guide.remaining[0][0].startswith("nodetool"):
+                guide.run("", status=None)
+
             monkeypatch.chdir("cluster")
-            shell.run("gossiper tls client alice --operator")
-            shell.run("gossiper tls client website")
-
-            def run(command: str) -> str:
-                monkeypatch.chdir(tmp_path / "cluster" if command.startswith("nodetool") else tmp_path)
-                if "removenode" in command:
-                    os.kill(last["pid"], signal.SIGKILL)
-                    eventually(lambda: "\nDN " in shell.run("nodetool status"))
-                    (prefix,) = re.findall(r"(?m)^DN .* ([0-9a-f]{8})\b", shell.run("nodetool status"))
-                    command = re.sub(r"\w+$", prefix, command)
-                output = shell.run(command)
-                for name, value in shell.variables.items():
-                    monkeypatch.setenv(name, str(tmp_path / value))
-                return output.replace(first["clients"], "127.0.0.1:9042")
-
-            check_page(PAGE, run, exact=False)
+            monkeypatch.setenv("KVSTORE_TLS", "tls/operator")
+            guide.execute("gossiper tls client alice --operator")
+            guide.execute("gossiper tls client website")
+            guide.run("revoke")
+            os.kill(last["pid"], signal.SIGKILL)
+            eventually(lambda: "\nDN " in guide.execute("nodetool status")[1])
+            (prefix,) = re.findall(r"(?m)^DN .* ([0-9a-f]{8})\b", guide.execute("nodetool status")[1])
+            ((command, _),) = guide.remaining
+            guide.substitutions[command.split()[-1]] = prefix
+            guide.run("removenode")
         finally:
             cluster.send_signal(signal.SIGINT)
 

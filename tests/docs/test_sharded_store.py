@@ -22,8 +22,8 @@ import httpx
 import lmdb
 import pytest
 from example_programs import EXAMPLES, Program, Programs, request_json
+from page_runner import WAIT_SECONDS, OpenPage
 from pages import find_code_blocks, find_example
-from walkthrough import WAIT_SECONDS, Walkthrough
 
 from antientropy import LmdbRowStore, partition_of
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
@@ -193,12 +193,12 @@ def test_cluster_in_one_process_prints_the_documented_output(capsys: pytest.Capt
 @pytest.mark.process
 @pytest.mark.timeout(600)
 def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
-    nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    nodes: list[Node], tmp_path: Path, open_page: OpenPage
 ) -> None:
     """Run every command of the guide. In addition, a client writes during each handoff, and a joining node crashes."""
     seed, _, _, dead, crashing = nodes
     oracle, delay = Oracle(nodes[:2]), "--propagation-delay=2"
-    guide = Walkthrough("sharding.md", tmp_path, capsys)
+    guide = open_page("sharding.md")
     guide.substitutions = {"200": str(ROW_COUNT)} | {a: b for node in nodes for a, b in node.substitutions.items()}
     (tmp_path / "rows.py").write_text(find_example("sharding.md", "Usage: python rows.py"))
     guide_rows = {f"user:{number}": b"name %d" % number for number in range(ROW_COUNT)} | {"city": b"Paris"}

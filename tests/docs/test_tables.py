@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import runpy
 from pathlib import Path
 
 import pytest
+from page_runner import OpenPage
 from pages import ROOT, assert_output_matches, find_code_blocks, read_page
-from shell_sessions import Shell, check_page
 from sql_servers import SqlServer, find_program, run_sql
 
 from gossiper_tools.tablediff import compare, repair_schema
-from gossiper_tools.tablediff.cli.main import main
 
 MIGRATION = "mysql-to-postgresql.md"
 #: For each row of the guide's table of types, a MySQL literal and the PostgreSQL literal that must equal it.
@@ -32,10 +32,6 @@ EQUAL_LITERALS = {
 }
 
 
-def run_without_lag(arguments: list[str]) -> int:
-    return main([*arguments, "--lag", "0"])
-
-
 @pytest.fixture(autouse=True)
 def enter_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
@@ -43,33 +39,33 @@ def enter_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "120")
 
 
-def test_tables_guide_shows_real_output(capsys: pytest.CaptureFixture[str]) -> None:
-    check_page("tables.md", Shell({"tablediff": run_without_lag}).run)
+def test_tables_guide_shows_real_output(open_page: OpenPage, capsys: pytest.CaptureFixture[str]) -> None:
+    guide = open_page("tables.md")
+    while guide.remaining:
+        guide.run("", exact=True, status=None)
     runpy.run_path("examples/two_tables.py")
     (program,), (output,) = find_code_blocks("tables.md"), find_code_blocks("tables.md", "text")
     exec(program, {})
     assert_output_matches(output, capsys.readouterr().out, exact=True)
 
 
-def test_migration_guide_shows_real_output(mariadb: SqlServer, postgresql: SqlServer) -> None:
+def test_migration_guide_shows_real_output(open_page: OpenPage, mariadb: SqlServer, postgresql: SqlServer) -> None:
     """The commands reach the test servers through Unix sockets, but as the guide's user and with its privileges."""
     mysql_socket, postgresql_socket = f"unix_socket={mariadb.socket}", f"host={postgresql.directory}"
-    replacements = {
+    guide = open_page(MIGRATION)
+    guide.substitutions = {
         "sudo mysql": f"{find_program('mysql')} --no-defaults --user=root --socket={mariadb.socket}",
         'psql "$B"': 'psql -X "$B"',
         "sudo -u postgres psql": f"psql -X -U postgres -h {postgresql.directory}",
-        "=my.cnf'": f"=my.cnf&{mysql_socket}'",
-        "/practice_shop'": f"/practice_shop?{postgresql_socket}'",
+        "read_default_file=my.cnf'": f"read_default_file=my.cnf&{mysql_socket}'",
+        "127.0.0.1/practice_shop'": f"127.0.0.1/practice_shop?{postgresql_socket}'",
     }
-    shell = Shell({"tablediff": run_without_lag}, replacements)
     Path("sequences.sql").write_text(find_code_blocks(MIGRATION, "sql")[0])
-
-    def run(command: str) -> str:
+    for command, documented in guide.remaining:
         if command.startswith("psql"):  # The script must find a sequence that is behind.
-            run_sql(shell.variables["B"], "select setval('orders_id_seq', 1)")
-        return shell.run(command).replace(f"?{mysql_socket}", "").replace(f"?{postgresql_socket}", "")
-
-    check_page(MIGRATION, run)
+            run_sql(os.environ["B"], "select setval('orders_id_seq', 1)")
+        output = guide.execute(command)[1].replace(f"?{mysql_socket}", "").replace(f"?{postgresql_socket}", "")
+        assert_output_matches(documented, output, exact=True)
 
 
 def test_every_documented_pair_of_types_compares_equal(mariadb: SqlServer, postgresql: SqlServer) -> None:
@@ -91,7 +87,7 @@ def test_every_documented_pair_of_types_compares_equal(mariadb: SqlServer, postg
     assert (result.first_count, result.equal) == (1, True), result.rows
 
 
-def test_sequence_script_covers_every_schema(postgresql: SqlServer) -> None:
+def test_sequence_script_covers_every_schema(open_page: OpenPage, postgresql: SqlServer) -> None:
     run_sql(postgresql.url("postgres"), "create database sequence_script")
     url = postgresql.url("sequence_script")
     run_sql(
@@ -102,7 +98,7 @@ def test_sequence_script_covers_every_schema(postgresql: SqlServer) -> None:
         'insert into clinic."Visits" values (7)',
     )
     Path("sequences.sql").write_text(find_code_blocks(MIGRATION, "sql")[0])
-    output = Shell({}).run(f"psql -X '{url}' -At -v ON_ERROR_STOP=1 -f sequences.sql")
+    _, output = open_page(MIGRATION).execute(f"psql -X '{url}' -At -v ON_ERROR_STOP=1 -f sequences.sql")
     assert sorted(output.split()) == ['clinic."Visits_Id_seq"|7', "clinic.unused_id_seq|"]
     assert run_sql(url, 'insert into clinic."Visits" default values returning "Id"') == [(8,)]
 

@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 from example_programs import Programs, request_json
-from page_scripts import Scripts, find_commands, find_files, find_sessions, wait_for_output
-from pages import assert_output_matches
+from page_runner import OpenPage, wait_for_output
+from pages import assert_output_matches, find_commands, find_files, find_sessions
 
 from gossiper import Gossiper
-from gossiper_tools.nodetool.main import main as nodetool
 
 PAGE = "in-a-web-service.md"
 OUTPUTS = dict(find_sessions(PAGE))
@@ -50,19 +49,14 @@ def wait_for_members(documented_port: int, port: int) -> list[str]:
 
 
 @pytest.mark.process
-def test_fastapi_workers_are_members_that_nodetool_lists(
-    programs: Programs, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, open_page: OpenPage) -> None:
     port, admin_port = programs.port(), str(programs.port())
     programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
     seed = wait_for_members(8000, port)[0]
     programs.start("standalone", *find_command("gossiper", {"7299": admin_port, r"--seed \S+": f"--seed {seed}"}))
-
-    def run_status() -> str:
-        nodetool(["-p", admin_port, "status"])
-        return capsys.readouterr().out
-
-    wait_for_output(OUTPUTS["nodetool -p 7299 status"], run_status)
+    guide = open_page(PAGE)
+    guide.substitutions = {"7299": admin_port}
+    guide.run("nodetool", retry=True)
 
 
 @pytest.mark.process
@@ -82,14 +76,11 @@ def test_children_of_multiprocessing_form_a_cluster(programs: Programs, tmp_path
     assert_output_matches(OUTPUTS["python pool.py"], "\n".join(re.findall(r"(?m)^127\..*", parent.log)))
 
 
-def test_agent_receives_the_event_and_answers_the_query(
-    monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
-) -> None:
-    with ExitStack() as exit_stack:
-        scripts = Scripts(PAGE, monkeypatch, exit_stack)
-        agent = scripts.start("agent.py")
-        wait_for_output(OUTPUTS["python deploy.py"], lambda: scripts.run("deploy.py"))
-        eventually(lambda: OUTPUTS["python agent.py"] in agent.output, "the agent has received the event")
+def test_agent_receives_the_event_and_answers_the_query(open_page: OpenPage, eventually: Callable[..., None]) -> None:
+    guide = open_page(PAGE)
+    agent = guide.start("python agent.py")
+    guide.run("deploy.py", retry=True)
+    eventually(lambda: OUTPUTS["python agent.py"] in agent.output, "the agent has received the event")
 
 
 def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import runpy
-import shlex
 import signal
 import subprocess
 import sys
@@ -18,28 +16,12 @@ from pathlib import Path
 
 import pytest
 from example_programs import Programs
-from page_scripts import Scripts, find_files, find_sessions, wait_for_output
-from pages import ROOT, assert_output_matches
-
-from gossiper_tools.kvstore.cli import main as kvstore
-from gossiper_tools.nodetool.main import main as nodetool
-from gossiper_tools.tablediff.cli.main import main as tablediff
+from page_runner import OpenPage, wait_for_output
+from pages import ROOT, assert_output_matches, find_files, find_sessions
 
 #: The path is relative to docs/, which has a README.md of its own.
 README_PATH = "../README.md"
 Eventually = Callable[..., None]
-
-
-def select_steps(page: str, *prefixes: str) -> list[tuple[str, str]]:
-    """Return the commands of ``page`` that start with one of ``prefixes``, each with its documented output."""
-    return [step for step in find_sessions(page) if step[0].startswith(prefixes)]
-
-
-MEMBER_STEPS = select_steps(README_PATH, "python member.py")
-TABLE_STEPS = select_steps(README_PATH, "python examples/", "tablediff ")
-REPAIR_STEPS = select_steps(README_PATH, "kvstore ", "nodetool ")
-CLUSTER_STEPS = select_steps("start.md", "make cluster", "kvstore ", "nodetool ")
-REPORT_STEPS = select_steps("start.md", "python report.py")
 
 
 @pytest.mark.process
@@ -58,33 +40,29 @@ def test_second_member_takes_over_the_leadership(tmp_path: Path, eventually: Eve
         eventually(lambda: "I am" in second.log and "is down" in second.log, "the first member is down")
         (endpoint,) = re.findall(r"I am (\S+)", second.log)
         eventually(lambda: f"{endpoint} is the scheduler" in second.log, "the second member leads")
-        ((_, documented),) = MEMBER_STEPS
+        documented = dict(find_sessions(README_PATH))["python member.py"]
         for line in documented.splitlines():  # Liveness and leadership can change in either order.
             wait_for_output(f"...\n{line}\n...", lambda: second.log)
 
 
-def test_report_moves_to_the_second_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    (_, before), (_, after) = REPORT_STEPS
-    with ExitStack() as exit_stack:
-        scripts = Scripts("start.md", monkeypatch, exit_stack)
-        scripts.files["report.py"] = scripts.files["report.py"].replace("interval_seconds=5", "interval_seconds=0.2")
-        first = scripts.start("report.py")
-        wait_for_output(f"{before.splitlines()[0]}\n...", lambda: first.output)
-        second = scripts.start("report.py")
-        wait_for_output(f"...\n{before.splitlines()[-1]}\n...", lambda: first.output)
-        first.stop()
-        wait_for_output(f"...\n{after}...", lambda: second.output)
+def test_report_moves_to_the_second_member(open_page: OpenPage) -> None:
+    guide = open_page("start.md")
+    (command, before), (_, after) = guide.take("report.py"), guide.take("report.py")
+    guide.files["report.py"] = guide.files["report.py"].replace("interval_seconds=5", "interval_seconds=0.2")
+    first = guide.start(command)
+    wait_for_output(f"{before.splitlines()[0]}\n...", lambda: first.output)
+    second = guide.start(command)
+    wait_for_output(f"...\n{before.splitlines()[-1]}\n...", lambda: first.output)
+    first.stop()
+    wait_for_output(f"...\n{after}...", lambda: second.output)
 
 
-def test_tables_are_compared_and_repaired(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    (create, _), *steps = TABLE_STEPS
-    runpy.run_path(str(ROOT / create.removeprefix("python ")))
-    for (command, documented), status in zip(steps, (3, 0), strict=True):
-        assert tablediff([*shlex.split(command)[1:], "--lag", "0"]) == status
-        assert_output_matches(documented, "".join(capfd.readouterr()), exact=True)
+def test_tables_are_compared_and_repaired(open_page: OpenPage) -> None:
+    readme = open_page(README_PATH)
+    Path("examples").symlink_to(ROOT / "examples")
+    readme.run("python examples/")
+    readme.run("tablediff compare", exact=True, status=3)
+    readme.run("tablediff repair", exact=True)
 
 
 @pytest.fixture
@@ -116,43 +94,34 @@ def omit_last_two_nodes(documented: str) -> str:
 def test_killed_node_is_explained_and_repaired(
     cluster: subprocess.Popen[bytes],
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capfd: pytest.CaptureFixture[str],
+    open_page: OpenPage,
     eventually: Eventually,
 ) -> None:
-    start, status, why, put, get, get_missing, repair, get_repaired = CLUSTER_STEPS
-    terminal = tmp_path / "terminal"
+    guide, terminal = open_page("start.md"), tmp_path / "terminal"
+    guide.remaining = [(command, omit_last_two_nodes(documented)) for command, documented in guide.remaining]
     eventually(lambda: "Ctrl-C" in terminal.read_text(), "the cluster has started", 120)
-    assert_output_matches(omit_last_two_nodes(start[1]), terminal.read_text())
+    assert_output_matches(guide.take("make cluster")[1], terminal.read_text())
     nodes = re.findall(r"(?m)^ +node\d +(\S+) +(\S+) +(\d+)$", terminal.read_text())
-    addresses = {"127.0.0.1:7002": nodes[2][0], "127.0.0.1:9044": nodes[2][1]}
-    monkeypatch.setenv("KVSTORE_NODE", nodes[0][1])
-    outputs = {}
+    guide.substitutions = {"127.0.0.1:7002": nodes[2][0], "127.0.0.1:9044": nodes[2][1]}
+    guide.default_options = {"kvstore": ["--node", nodes[0][1]], "nodetool": ["-p", nodes[0][2]]}
+    assert cluster.stdin is not None
 
-    def run(command: str) -> str:
-        program, *words = (addresses.get(word, word) for word in shlex.split(command))
-        _ = kvstore(words) if program == "kvstore" else nodetool(["-p", nodes[0][2], *words])
-        outputs[command] = "".join(capfd.readouterr())
-        return outputs[command]
+    status_command, all_up = guide.take("nodetool status")
+    wait_for_output(all_up, lambda: guide.execute(status_command)[1])
+    cluster.stdin.write(b"kill node3\n")
+    guide.run("nodetool why", retry=True)
+    put_output = guide.run("kvstore put", exact=True)
+    guide.run("kvstore get", exact=True)
 
-    def enter(command: str) -> None:
-        assert cluster.stdin is not None
-        cluster.stdin.write(f"{command}\n".encode())
-
-    wait_for_output(omit_last_two_nodes(status[1]), lambda: run(status[0]))
-    enter("kill node3")
-    wait_for_output(why[1], lambda: run(why[0]))
-    for command, documented in (put, get):
-        assert_output_matches(documented, run(command), exact=True)
-
-    enter("start node3")
-    wait_for_output(get_missing[1], lambda: run(get_missing[0]), exact=True)
+    cluster.stdin.write(b"start node3\n")
+    guide.run("--consistency local", exact=True, status=1, retry=True)
     assert "node3 is starting" in terminal.read_text(), "a repair right after the confirmation would skip the node"
-    wait_for_output(omit_last_two_nodes(status[1]), lambda: run(status[0]))
-    assert_output_matches(repair[1], run(repair[0]))
-    assert re.search(r"Rows streamed +: 1\n", outputs[repair[0]])
-    assert_output_matches(get_repaired[1], run(get_repaired[0]), exact=True)
+    wait_for_output(all_up, lambda: guide.execute(status_command)[1])
+    repair_output = guide.run("nodetool repair")
+    assert re.search(r"Rows streamed +: 1\n", repair_output)
+    guide.run("--consistency local", exact=True)
 
     # The README shows two of the same steps.
-    for command, documented in REPAIR_STEPS:
-        assert_output_matches(documented, outputs[command])
+    readme = open_page(README_PATH)
+    assert_output_matches(readme.take("kvstore put")[1], put_output)
+    assert_output_matches(readme.take("nodetool repair")[1], repair_output)

@@ -32,6 +32,21 @@ def parse_session(block: str) -> list[tuple[str, str]]:
     return [(command.strip(), output) for command, _, output in parts]
 
 
+def find_files(page: str) -> dict[str, str]:
+    """Return the Python blocks of ``page`` that follow a comment ``<!-- file: NAME -->``, by that name."""
+    return dict(re.findall(r"(?s)<!-- file: (\S+) -->\n```python\n(.*?)```", read_page(page)))
+
+
+def find_sessions(page: str) -> list[tuple[str, str]]:
+    """Return all commands in the ``console`` blocks of ``page``, each with its documented output."""
+    return [step for block in find_code_blocks(page, "console") for step in parse_session(block)]
+
+
+def find_commands(page: str) -> list[str]:
+    """Return the commands in the ``sh`` blocks of ``page``, which show no output, without their comments."""
+    return [line.partition(" #")[0].strip() for line in "".join(find_code_blocks(page, "sh")).splitlines()]
+
+
 _IDENTIFIER = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{8,}\b")
 #: Addresses, times and other numbers, together with units that scale with the number.
 _NUMBER = re.compile(r"\d(?:[\d.,:]*\d)?(?: ?(?:m?s|[kKM]i?B|B)\b)?")

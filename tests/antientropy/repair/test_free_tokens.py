@@ -9,11 +9,11 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from pathlib import Path
 from typing import Any
 
 import pytest
 from effort import add_for_soak
+from pages import find_example
 from repair_cluster import memory_cluster, run_repair
 from token_ring import TokenRing, compute_ring, find_range, make_keys, token_ring
 
@@ -31,15 +31,11 @@ from antientropy import (
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs" / "repair.md").read_text()
-
 
 async def hand_off(ring: TokenRing) -> list[str]:
     """Run the guide's example on every node that has tokens, and return the outcomes that are not complete."""
     namespace: dict[str, Any] = {}
-    exec(
-        next(code for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if "def hand_off" in code), namespace
-    )
+    exec(find_example("repair.md", "def hand_off"), namespace)
     ring.clock.offset_seconds += 7_200
     services = [ring.services[endpoint] for endpoint in ring.tokens if endpoint in ring.services]
     outcomes = [await namespace["hand_off"](service, "kv", ring.release) for service in services]

@@ -10,18 +10,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from page_scripts import find_sessions
-from pages import assert_output_matches
+from pages import ROOT, assert_output_matches, find_files, find_sessions
 
 from gossiper import AsyncGossiper, ConfigError, EndpointRestarted, LifecycleError, LocalStateError, NotRunningError
 from gossiper.core.versions import GENERATION_STEP, Now
 from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, VirtualTimeError, run
 
 pytest_plugins = ["gossiper.testing.plugin"]
-
-ROOT = Path(__file__).resolve().parents[3]
-DOCUMENT = (ROOT / "docs" / "testing.md").read_text()
-EXAMPLE_FILES = dict(re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", DOCUMENT, re.DOTALL))
 
 
 # -- documentation ----------------------------------------------------------------------------------------------------
@@ -35,8 +30,7 @@ ASYNCIO_AUTO_OPTIONS = ["-o", "asyncio_mode=auto", "-o", "asyncio_default_fixtur
 )
 def test_documented_example_passes(tmp_path: Path, step: int, plugins: list[str]) -> None:
     command, documented = find_sessions("testing.md")[step]
-    assert set(EXAMPLE_FILES) == {"conftest.py", "leader.py", "test_leader.py", "test_report.py"}
-    for name, text in EXAMPLE_FILES.items():
+    for name, text in find_files("testing.md").items():
         (tmp_path / name).write_text(text)
     options = ["-p", "no:cacheprovider", "-p", "no:randomly", "-W", "error", "--rootdir", str(tmp_path)]
     completed = subprocess.run(
