@@ -37,7 +37,6 @@ _SETTING_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT", "hibernate"),
     "digest_form": DIGEST_FORMS,
     "failure_detection": ("monitors", "heartbeats"),
-    "conviction": ("monitors", "majority"),
 }
 #: The inclusive minimum and maximum of each numeric setting.
 _SETTING_RANGES: Final = {
@@ -50,7 +49,6 @@ _SETTING_RANGES: Final = {
     "acceptable_pause_seconds": (0, 3600),
     "forget_seconds": (0, 3650 * _DAY_SECONDS),
     "phi_threshold": (0.1, 1000),
-    "monitors": (1, 32),
     "min_members": (1, ENDPOINTS_MAX),
     "push_fanout": (0, 64),
 }
@@ -97,13 +95,9 @@ class GossipConfig:
             Default: only LOAD.
         digest_form: The digest encoding: "compact", which is used with peers that support it, or "plain", for tools
             that only understand protobuf. Default: "compact".
-        failure_detection: With "monitors", a few peers watch each node and must agree that it is down. With
+        failure_detection: With "monitors", four peers watch each node and three must agree that it is down. With
             "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra. That needs an
             exchange in every interval, and one probe of every other node. Default: "monitors".
-        monitors: The number of peers that monitor each node. Default: 4.
-        conviction: The agreement required to mark a node DOWN. "monitors" requires three monitors, or all of them in a
-            small cluster. "majority" requires more than half of all members, so that the minority side of a partition
-            marks no node DOWN. Default: "monitors".
         phi_threshold: The suspicion level above which a node is suspected. A value of 8 corresponds to a silence that
             a healthy node exceeds with a probability of 10^-8. Default: 8.
         acceptable_pause_seconds: How long a process may pause without being suspected. Default: 3.
@@ -177,8 +171,6 @@ class GossipConfig:
 
     # Failure detection
     failure_detection: str = "monitors"
-    monitors: int = 4
-    conviction: str = "monitors"
     phi_threshold: float = 8.0
     acceptable_pause_seconds: float = 3.0
     local_pause_seconds: float | None = None

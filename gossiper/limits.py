@@ -26,7 +26,7 @@ INTEGER_MAX: Final = 2**62
 HOPS_MAX: Final = 64
 #: The maximum number of convictions, suspects or targets of an indirect probe in one message.
 SUSPICIONS_PER_MESSAGE_MAX: Final = 256
-#: The maximum number of observers that one conviction lists. It is a majority of 127 members.
+#: The maximum number of observers that one conviction lists. Peers other than the monitors may vote too.
 OBSERVERS_MAX: Final = 64
 #: The maximum local health score, as in Lifeguard.
 HEALTH_SCORE_MAX: Final = 8

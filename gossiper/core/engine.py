@@ -90,7 +90,7 @@ from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION
-from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, MonitorPolicy, Monitors
+from gossiper.core.liveness.monitors import MONITOR_COUNT, PROBES_IN_FLIGHT_MAX, Monitors
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     AddressedRequest,
@@ -151,7 +151,9 @@ class EngineConfig:
     interval_ms: int
     phi_threshold: float = 8.0
     local_pause_seconds: float = 5.0
-    monitor_policy: MonitorPolicy = field(default=MonitorPolicy(count=0))
+    acceptable_pause_seconds: float = 3.0
+    uses_monitors: bool = False
+    """Whether monitors detect failures. Otherwise this node decides alone, from the heartbeats in digests."""
     seeds: tuple[str, ...] = ()
     known_peers: Mapping[str, str] = field(default_factory=dict)
     """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
@@ -210,7 +212,7 @@ class GossipEngine:
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
             signatures=config.signatures,
-            follows_verdicts=bool(config.monitor_policy.count),
+            uses_monitors=config.uses_monitors,
         )
         self.local = LocalEndpoint(self.state, config.interval_ms)
         self.local.start(generation, values)
@@ -218,9 +220,17 @@ class GossipEngine:
         self.state.restore_peers(config.known_peers, config.saved_peers)
         self.state.drain_events()
         self.overlay = Overlay(
-            self.state, max(config.push_fanout or FANOUT_DEFAULT, config.monitor_policy.count or HEARTBEAT_PARTNERS)
+            self.state,
+            max(config.push_fanout or FANOUT_DEFAULT, MONITOR_COUNT if config.uses_monitors else HEARTBEAT_PARTNERS),
         )
-        self.monitors = Monitors(self.state, self.overlay, config.monitor_policy, interval_seconds, rng)
+        self.monitors = Monitors(
+            self.state,
+            self.overlay,
+            interval_seconds,
+            rng,
+            phi_threshold=config.phi_threshold,
+            acceptable_pause_seconds=config.acceptable_pause_seconds,
+        )
         health = self.monitors.health
         self._rumours = Rumours(
             self.state, self.overlay, health, fanout=config.push_fanout, quiet_keys=config.quiet_keys
@@ -430,7 +440,7 @@ class GossipEngine:
             text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         if now >= self._no_conviction_until:
-            state.convict_silent(only_unknown=state.follows_verdicts)
+            state.convict_silent(only_unknown=state.uses_monitors)
         state.remove_expired()
         self._digests.transfers.drop_unused(now, self.config.interval_ms / 1000)
         self.leadership.start_round()
@@ -579,7 +589,7 @@ class GossipEngine:
     def _record_contact(self, sender: Sender) -> None:
         """Have the sender of a message probed if it is not alive, so that one of its first contacts admits it."""
         table, slot = self.state.table, self.state.table.find_slot(sender.endpoint)
-        if self.state.follows_verdicts and slot is not None and sender.generation == table.generation.item(slot) > 0:
+        if self.state.uses_monitors and slot is not None and sender.generation == table.generation.item(slot) > 0:
             self.state.request_probe(slot)
 
     def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
@@ -863,7 +873,7 @@ class GossipEngine:
         """Return messages that push the full local state to its peers before this node stops gossiping."""
         state, farewell = self.state, Farewell(self.state.sender, self._build_local_state())
         # The monitors come first, because they would otherwise investigate this node's silence.
-        monitors = self.monitors.find_monitors(state.local_slot)[: self.config.monitor_policy.count]
+        monitors = self.monitors.find_monitors(state.local_slot) if state.uses_monitors else []
         count = min(len(state.live_slots()), ANNOUNCE_PEERS_MAX) or FANOUT_DEFAULT
         return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self._recipients.rank())))[:count]]
 

@@ -275,7 +275,7 @@ class Leadership:
             return False
         if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
             return True
-        if self._state.follows_verdicts and is_conviction(table.verdict.item(slot)):
+        if self._state.uses_monitors and is_conviction(table.verdict.item(slot)):
             return False  # The cluster has convicted it, which does not happen because of one bad link.
         known_since, received_at = float(table.known_since[slot]), float(table.received_at[slot])
         marked_down_at = self._marked_down_at.get(endpoint, -math.inf)

@@ -154,7 +154,7 @@ class Owners:
     def start_round(self) -> None:
         """Stop counting on the members that nobody has reached for a while, although they have restarted."""
         state, table = self._state, self._state.table
-        if state.follows_verdicts and len(state.live_slots()) + 1 < len(table):
+        if state.uses_monitors and len(state.live_slots()) + 1 < len(table):
             wait_seconds = to_wait_seconds(UNJUDGED_INTERVALS, table.interval_ms.item(state.local_slot) / 1000)
             is_overdue = table.is_confirmed & (table.known_since < state.now.monotonic - wait_seconds)
             for slot in np.flatnonzero(is_overdue & (table.liveness == LivenessCode.UNKNOWN)).tolist():

@@ -131,8 +131,8 @@ class Participation:
     def count_live_members(self) -> int:
         """Return the number of members that this node is in contact with, directly or not, including itself.
 
-        Liveness alone is not enough. A node that cannot send still receives heartbeats, and a minority that needs a
-        majority to convict keeps its suspects for ever.
+        Liveness alone is not enough. A node that cannot send still receives heartbeats, and a node that receives too
+        few votes keeps its suspects for ever.
         """
         if self.is_cut_off:
             return 1
@@ -148,7 +148,7 @@ class Participation:
         state, now, was_convicted = self._state, self._state.now.monotonic, self.is_convicted
         verdict = state.table.verdict.item(state.local_slot)
         self._was_reached |= bool(verdict % 2)
-        if is_conviction(verdict) and state.follows_verdicts and len(state.live_slots()):
+        if is_conviction(verdict) and state.uses_monitors and len(state.live_slots()):
             wait_seconds = to_wait_seconds(REFUTATION_INTERVALS, self._interval_seconds)
             self._convicted_at = min(self._convicted_at, now + wait_seconds)
         else:

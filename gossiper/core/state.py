@@ -128,14 +128,14 @@ class ClusterState:
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
         signatures: Signatures | None = None,
-        follows_verdicts: bool = False,
+        uses_monitors: bool = False,
     ) -> None:
         """Create a view that contains only the local endpoint.
 
         Members that are down are forgotten after ``forget_seconds``. Endpoints outside ``networks`` are rejected.
-        Unless ``follows_verdicts`` is True, this node relays verdicts, but judges liveness only by its own evidence.
+        Unless ``uses_monitors`` is True, this node relays verdicts, but judges liveness only by its own evidence.
         """
-        self.follows_verdicts = follows_verdicts
+        self.uses_monitors = uses_monitors
         self.changed_verdicts: dict[str, None] = {}
         """The endpoints whose verdicts have risen. The engine reads and resets them."""
         self._slot_cache: tuple[int, Slots, Slots, bool] | None = None
@@ -761,7 +761,7 @@ class ClusterState:
         peer = NO_PEER if sender_slot is None else sender_slot
         table.received_from[slots] = np.where(slots == peer, NO_PEER, peer)
         self.detector.windows.report(slots, now)
-        if not self.follows_verdicts:
+        if not self.uses_monitors:
             table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.has_dead_status[slots]
 
     def _record_heartbeat(self, slot: int, heartbeat: int, sender_slot: int | None) -> None:
@@ -772,7 +772,7 @@ class ClusterState:
         table.received_at[slot] = now
         table.received_from[slot] = NO_PEER if sender_slot is None or sender_slot == slot else sender_slot
         self.detector.windows.report_one(slot, now)
-        if not self.follows_verdicts:
+        if not self.uses_monitors:
             self.request_probe(slot)
 
     def request_probe(self, slot: int) -> None:
@@ -842,7 +842,7 @@ class ClusterState:
     def record_ack(self, ack: GossipDigestAck, delay_score: int) -> None:
         """Record that a live member has replied to a SYN. ``delay_score`` is the score that the delay implies."""
         table, slot = self.table, self.table.find_slot(ack.sender.endpoint)
-        if self.follows_verdicts and slot is not None and table.is_alive(slot, ack.sender.generation):
+        if self.uses_monitors and slot is not None and table.is_alive(slot, ack.sender.generation):
             table.replied_at[slot], table.health_score[slot] = self.now.monotonic, max(ack.health_score, delay_score)
 
     def measure_probation(self, slot: int) -> float:
@@ -881,7 +881,7 @@ class ClusterState:
     def admit(self, slot: int) -> None:
         """Mark an endpoint that was reached as alive, and raise its verdict unless that already says so."""
         verdict = self.table.verdict.item(slot)
-        if self.follows_verdicts and not verdict % 2 and not (self.table.is_alive(slot) and self.is_on_probation()):
+        if self.uses_monitors and not verdict % 2 and not (self.table.is_alive(slot) and self.is_on_probation()):
             self._set_verdict(slot, verdict + 1)
         self._mark_alive(slot)
 
@@ -906,7 +906,7 @@ class ClusterState:
 
     def has_unverified_conviction(self, slot: int) -> bool:
         """Return True if other members have convicted a peer that is still alive for this node."""
-        is_peer = self.follows_verdicts and slot != self.local_slot
+        is_peer = self.uses_monitors and slot != self.local_slot
         return is_peer and self.table.is_alive(slot) and is_conviction(self.table.verdict.item(slot))
 
     def apply_verdict(self, endpoint: str, generation: int, verdict: int) -> None:
@@ -921,7 +921,7 @@ class ClusterState:
             else:
                 self.rejected["invalid_verdict"] += 1
         verdict = table.verdict.item(slot)
-        if not (verdict and self.follows_verdicts) or slot == self.local_slot:
+        if not (verdict and self.uses_monitors) or slot == self.local_slot:
             return
         table.is_confirmed[slot] = True
         if is_conviction(verdict):
@@ -1009,7 +1009,7 @@ class ClusterState:
 
     def needs_gossiped_heartbeats(self) -> bool:
         """Return True if this node or a live peer detects failures from the heartbeats in digests."""
-        return not self.follows_verdicts or self._get_slots()[3]
+        return not self.uses_monitors or self._get_slots()[3]
 
     def _get_slots(self) -> tuple[int, Slots, Slots, bool]:
         """Return the view version, the ALIVE peers, the UNKNOWN and DOWN slots, and whether a peer uses heartbeats."""

@@ -130,7 +130,7 @@ class _Collector:
         """Build the explanation from local state, without contacting any peer."""
         view, reason, table = self.view, self.reason, self.table
         level = self._get_suspicion_level()
-        is_monitored = bool(self.monitors.policy.count) and reason in {
+        is_monitored = self.state.uses_monitors and reason in {
             Reason.RESPONSIVE,
             Reason.SUSPECTED,
             Reason.THIS_NODE,
@@ -196,7 +196,7 @@ class _Collector:
         table, slot = self.table, self.slot
         if np.isfinite(table.responsive_since[slot]) and self.state.measure_probation(slot):
             return Reason.PROBATION
-        was_reached = bool(np.isfinite(table.replied_at[slot]) or (self.state.follows_verdicts and table.verdict[slot]))
+        was_reached = bool(np.isfinite(table.replied_at[slot]) or (self.state.uses_monitors and table.verdict[slot]))
         if self._has_current_heartbeat(1 if was_reached else ADMISSION_INTERVALS):
             return Reason.UNREACHABLE
         return _REASON_BY_LIVENESS[liveness] if was_reached or liveness is Liveness.UNKNOWN else Reason.NEVER_ANSWERED
@@ -220,7 +220,7 @@ class _Collector:
     def _is_local_unreachable(self) -> bool:
         """Return True if the peers that this node reaches have convicted it, or have failed to admit it."""
         state, verdict = self.state, self.table.verdict.item(self.slot)
-        if self.engine.stopped or not state.follows_verdicts or state.count_monitoring_members() == 1:
+        if self.engine.stopped or not state.uses_monitors or state.count_monitoring_members() == 1:
             return False
         seconds_with_peers = self.now.monotonic - self.table.known_since[state.live_slots()].min()
         intervals = min(1000 * seconds_with_peers / self.engine.config.interval_ms, self.engine.heartbeat)
@@ -273,7 +273,7 @@ class _Collector:
         reasons = {*_REASON_BY_LIVENESS.values(), *_CONVICTION_REASONS, Reason.NEVER_ANSWERED}
         if self.reason not in reasons or self.slot == self.state.local_slot:
             return None
-        monitors, uses_monitors = self.monitors, self.state.follows_verdicts
+        monitors, uses_monitors = self.monitors, self.state.uses_monitors
         silences, is_watched = self.recorder.get_silence_curve(self.slot)
         silence_seconds: float | None
         if self.table.liveness[self.slot] == LivenessCode.DOWN and self.endpoint in self.recorder.conviction_curves:
@@ -304,13 +304,13 @@ class _Collector:
 
     def _get_health(self) -> ObserverHealth:
         health = self.monitors.health
-        is_degraded = bool(self.monitors.policy.count) and health.score > 0
+        is_degraded = self.state.uses_monitors and health.score > 0
         was_paused = health.paused_seconds > 0
         return ObserverHealth(
             timeout_multiplier=health.multiplier if is_degraded else 1.0,
             reason=health.reason if is_degraded or health.is_overloaded else "",
             paused_seconds=health.paused_seconds if was_paused else None,
             pause_age_seconds=self._get_age(health.resumed_at) if was_paused else None,
-            grace_seconds=0.0 if self.state.follows_verdicts else self.engine.grace_seconds,
+            grace_seconds=0.0 if self.state.uses_monitors else self.engine.grace_seconds,
             is_overloaded=health.is_overloaded,
         )

@@ -181,7 +181,7 @@ class Recorder:
         if self._engine.stopped:
             return
         self.last_round_at = now
-        if self._engine.state.follows_verdicts:
+        if self._engine.state.uses_monitors:
             self._extend_tracks(now)
             return
         silent_since = self._engine.state.table.silent_since()
@@ -231,7 +231,7 @@ class Recorder:
         if (slot := state.table.find_slot(endpoint)) is None:
             return
         silences, is_watched = self.get_silence_curve(slot)
-        if not state.follows_verdicts:
+        if not state.uses_monitors:
             silent_since = float(state.table.silent_since()[slot])
         elif len(silences) and (is_watched or state.endpoint in observers):
             silent_since = max(self.last_round_at - float(silences[-1]), state.table.replied_at.item(slot))

@@ -116,7 +116,7 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
     slots = state.table.used_slots()
     slots = slots[slots != state.local_slot]
     views = {slot: view for slot in slots.tolist() if (view := state.get_view(slot)).status not in GONE_STATUSES}
-    if state.follows_verdicts:
+    if state.uses_monitors:
         detector, detector_name = monitors.detector, "monitors"
         silences = measure_silences(engine, as_of)
         window_slots = [slot if monitors.watches.is_current(slot) else state.local_slot for slot in silences]
@@ -134,7 +134,7 @@ def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now:
     ]
     return FailureDetectorReport(
         detector.threshold,
-        0.0 if state.follows_verdicts else engine.grace_seconds,
+        0.0 if state.uses_monitors else engine.grace_seconds,
         tuple(sorted(reports, key=lambda report: report.endpoint)),
     )
 

@@ -21,9 +21,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, ApplicationState, Status, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
-from gossiper.core.failure_detector import NormalModel
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request, Signatures
 from gossiper.core.participation import ALONE_INTERVALS, LOCAL_ALONE_INTERVALS
 from gossiper.core.versions import Now, next_generation
@@ -423,12 +421,8 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
         interval_ms=config.interval_ms,
         phi_threshold=config.phi_threshold,
         local_pause_seconds=config.local_pause_seconds or local_pause_seconds,
-        monitor_policy=MonitorPolicy(
-            count=config.monitors if config.failure_detection == "monitors" else 0,
-            majority=config.conviction == "majority",
-            threshold=config.phi_threshold,
-            model=NormalModel(acceptable_pause_seconds=config.acceptable_pause_seconds),
-        ),
+        acceptable_pause_seconds=config.acceptable_pause_seconds,
+        uses_monitors=config.failure_detection == "monitors",
         forget_seconds=config.forget_seconds or math.inf,
         min_members=config.min_members,
         push_fanout=config.push_fanout,

@@ -37,7 +37,7 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"advertise": "[::]:7000"}, r"advertise: .*wildcard.*\[::\]:7000"),
         ({"listen": "0.0.0.0:1"}, r"advertise: required.*0\.0\.0\.0:1"),
         ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
-        ({"monitors": 0}, "monitors: .*1.*32.*got 0"),
+        ({"min_members": 0}, "min_members: .*got 0"),
         ({"digest_form": "short"}, "digest_form: .*compact.*'short'"),
         ({"quiet_keys": ("a b",)}, "quiet_keys: .*'a b'"),
     ],
@@ -57,7 +57,7 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
         "SEEDS": "a:1, b:2",
         "METADATA": "role=web,http=http://a:1/?x=y",
         "PHI_THRESHOLD": "9",
-        "MONITORS": "3",
+        "MIN_MEMBERS": "3",
         "REJOIN": "true",
         "DATA_DIR": "/data",
         "PORT_7000_TCP_ADDR": "10.0.0.1",  # Kubernetes injects variables like this one.
@@ -71,7 +71,7 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
         seeds=("a:1", "b:2"),
         metadata=(("role", "web"), ("http", "http://a:1/?x=y")),
         phi_threshold=9.0,
-        monitors=3,
+        min_members=3,
         rejoin=True,
         data_dir=Path("/data"),
         rack="r",
@@ -79,13 +79,13 @@ def test_environment_overrides_arguments(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_environment_errors_name_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, text in {"MONITORS": "few", "SEED": "a:1", "REJOIN": "1", "RACK": ""}.items():
+    for name, text in {"MIN_MEMBERS": "few", "SEED": "a:1", "REJOIN": "1", "RACK": ""}.items():
         monkeypatch.setenv(f"GOSSIPER_{name}", text)
     with pytest.raises(ConfigError) as caught:
         GossipConfig.from_env(listen="127.0.0.1:0")
     patterns = [
         "GOSSIPER_CLUSTER_NAME: .*required",
-        "GOSSIPER_MONITORS: .*'few'",
+        "GOSSIPER_MIN_MEMBERS: .*'few'",
         "GOSSIPER_RACK: .*non-empty",
         "GOSSIPER_REJOIN: .*'1'",
         "GOSSIPER_SEED: unknown.*seeds",
@@ -96,14 +96,14 @@ def test_environment_errors_name_the_variable(monkeypatch: pytest.MonkeyPatch) -
 
 def test_all_errors_are_reported_together() -> None:
     problems = collect_problems(
-        cluster_name="", listen="x", seeds=("nowhere",), interval_seconds=0, rack="", conviction="all"
+        cluster_name="", listen="x", seeds=("nowhere",), interval_seconds=0, rack="", failure_detection="all"
     )
     assert [problem.partition(":")[0] for problem in problems] == [
         "listen",
         "seeds",
         "cluster_name",
         "rack",
-        "conviction",
+        "failure_detection",
         "interval_seconds",
     ]
 

@@ -18,7 +18,6 @@ from gossiper.core.effects import (
     ShutdownRequested,
     TimerDue,
 )
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,
@@ -27,6 +26,7 @@ from gossiper.core.messages import (
     Liveness,
     Opinion,
     Rumour,
+    Suspicion,
     WatchRequest,
 )
 from gossiper.core.quarantine import SavedPeer
@@ -42,8 +42,8 @@ pytest_plugins = ["gossiper.testing.plugin"]
 A, B, C, D, E = (f"10.0.0.{number}:7000" for number in range(5))
 
 
-def make_settled_cluster(size: int = 5, *, monitors: int = 5, majority: bool = False) -> Cluster:
-    cluster = Cluster(size, monitor_policy=MonitorPolicy(count=monitors, majority=majority))
+def make_settled_cluster(size: int = 5, *, uses_monitors: bool = True) -> Cluster:
+    cluster = Cluster(size, uses_monitors=uses_monitors)
     cluster.run(30)
     return cluster
 
@@ -283,16 +283,18 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
 
 
 def test_unconfirmed_suspicion_is_explained_and_refuted_by_a_relay() -> None:
-    cluster = make_settled_cluster(majority=True)
-    cluster.cut_links |= {(other, A) for other in cluster.engines}
+    cluster = make_settled_cluster()
+    watcher = find_watcher(cluster)
+    cluster.dropped_request_types.add(Suspicion)
+    cluster.isolate(C)
     cluster.run(36)
-    explanation = explain_endpoint(cluster)
-    assert explanation.liveness is Liveness.SUSPECT, "the minority side of a partition should not convict any node"
+    explanation = explain_endpoint(cluster, observer=watcher)
+    assert explanation.liveness is Liveness.SUSPECT, "one vote should not convict a node"
     assert re.search("is SUSPECT: .*too few", get_verdict(explanation))
-    assert explanation.suspected_by == (A,)
-    cluster.cut_links = {(C, A)}
+    assert explanation.suspected_by == (watcher,)
+    cluster.cut_links = {(C, watcher)}
     cluster.run(3)
-    assert explain_endpoint(cluster).changes[-1].kind == "trusted"
+    assert explain_endpoint(cluster, observer=watcher).changes[-1].kind == "trusted"
 
 
 def test_non_monitor_names_the_monitors_that_convicted() -> None:
@@ -368,7 +370,7 @@ def test_link_that_stays_broken_after_a_partition_is_explained() -> None:
 
 
 def test_without_monitors_this_node_convicts_alone() -> None:
-    cluster = make_settled_cluster(3, monitors=0)
+    cluster = make_settled_cluster(3, uses_monitors=False)
     assert re.search("is UP: .*heartbeat", get_verdict(explain_endpoint(cluster)))
     del cluster.engines[C]
     cluster.run(30)
@@ -376,7 +378,7 @@ def test_without_monitors_this_node_convicts_alone() -> None:
 
 
 def test_endpoints_that_never_replied_are_explained() -> None:
-    cluster = Cluster(2, monitor_policy=MonitorPolicy())
+    cluster = Cluster(2, uses_monitors=True)
     cluster.dropped_request_types |= {EchoRequest, WatchRequest}
     cluster.run(3)
     assert explain_endpoint(cluster, B).reason is Reason.UNCONFIRMED
@@ -392,7 +394,7 @@ def test_endpoints_that_never_replied_are_explained() -> None:
 def test_saved_and_unknown_endpoints_are_explained() -> None:
     cluster = Cluster(0)
     peer = SavedPeer(C, "host-c", "dc1", "r1", 1_600_000_000, int(cluster.now.wall))
-    cluster.add(A, saved_peers=(peer,), monitor_policy=MonitorPolicy())
+    cluster.add(A, saved_peers=(peer,), uses_monitors=True)
     cluster.run(3)
     explanation = explain_endpoint(cluster)
     assert explanation.reason is Reason.SAVED_PEER_ONLY

@@ -35,7 +35,6 @@ from gossiper.core.effects import (
     Warn,
 )
 from gossiper.core.identity.shadow import ShadowConfig, ShadowRound
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     Conviction,
     DigestColumns,
@@ -78,7 +77,7 @@ class SignedCluster(Cluster):
     """A cluster whose members sign with certificates, and whose attacker sends through the codec."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(0, monitor_policy=MonitorPolicy())
+        super().__init__(0, uses_monitors=True)
         self.authority = Authority(directory, "test")
         for endpoint in MEMBERS:
             self.authority.issue(endpoint, host=endpoint.partition(":")[0], host_id=f"host-{endpoint}")

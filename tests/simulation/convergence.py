@@ -110,7 +110,7 @@ def _find_lagging_peers(
             rounds = PROBATION_ROUNDS[min(max(counts.values(), default=1), len(PROBATION_ROUNDS)) - 1]
             if table.liveness[slot] != LivenessCode.ALIVE:
                 yield ("core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"), rounds
-            elif endpoint == observer and engine.state.follows_verdicts and is_conviction(table.verdict.item(slot)):
+            elif endpoint == observer and engine.state.uses_monitors and is_conviction(table.verdict.item(slot)):
                 yield ("core_not_alive", f"{observer} considers itself convicted"), rounds
 
 
@@ -174,5 +174,5 @@ def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterat
             endpoint = engine.state.table.get_endpoint(slot)
             if endpoint not in running_endpoints:
                 yield "silent_but_alive", f"{engine.config.endpoint} considers the silent node {endpoint} alive"
-            elif endpoint in unreachable_endpoints and engine.state.follows_verdicts:
+            elif endpoint in unreachable_endpoints and engine.state.uses_monitors:
                 yield "unreachable_but_alive", f"{engine.config.endpoint} considers the unreachable {endpoint} alive"

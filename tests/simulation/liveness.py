@@ -77,7 +77,7 @@ class LivenessChecker:
     def __init__(self, engine: GossipEngine, owners: Owners, network: SimulatedNetwork) -> None:
         self._owners, self._network = owners, network
         self._name, self._table = engine.config.endpoint, engine.state.table
-        self._uses_monitors = bool(engine.config.monitor_policy.count)
+        self._uses_monitors = engine.config.uses_monitors
         self._contacts: dict[tuple[str, int], Contact] = {}
         self._reached: tuple[str, int] | None = None
         """The endpoint and generation that the current event shows to be reachable."""

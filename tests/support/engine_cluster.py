@@ -34,7 +34,6 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.events import EndpointDead, Event
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import Heartbeat, Request
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import CONNECTION_REFUSED, PeerProtocolError
@@ -244,8 +243,8 @@ def make_converged_cluster(size: int, **settings: Any) -> Cluster:
     return cluster
 
 
-def make_monitored_cluster(size: int, policy: MonitorPolicy | None = None, **settings: Any) -> Cluster:
+def make_monitored_cluster(size: int, **settings: Any) -> Cluster:
     """Return a cluster that uses monitors, in which all members consider each other alive."""
-    cluster = make_converged_cluster(size, monitor_policy=policy or MonitorPolicy(), **settings)
+    cluster = make_converged_cluster(size, uses_monitors=True, **settings)
     assert {view[1] for view in cluster.get_view("10.0.0.0:7000").values()} == {"alive"}
     return cluster

@@ -25,7 +25,6 @@ from gossiper.core.effects import (
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.events import EndpointView
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     DigestColumns,
@@ -135,9 +134,9 @@ class EngineDriver(StateDriver):
     The peers reply to requests and push heartbeats on a stream that never ends. They send nothing else.
     """
 
-    def __init__(self, size: int = 12, *, policy: MonitorPolicy | None = None, **settings: Any) -> None:
+    def __init__(self, size: int = 12, *, uses_monitors: bool = True, **settings: Any) -> None:
         config = EngineConfig(
-            cluster_name="shop", endpoint=LOCAL, interval_ms=1000, monitor_policy=policy or MonitorPolicy(), **settings
+            cluster_name="shop", endpoint=LOCAL, interval_ms=1000, uses_monitors=uses_monitors, **settings
         )
         self.engine = GossipEngine(config, generation=GENERATION, values={"STATUS": "NORMAL"}, rng=Random(1), now=START)
         self.state, self.table, self.monitors = self.engine.state, self.engine.state.table, self.engine.monitors

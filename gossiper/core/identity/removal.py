@@ -132,7 +132,7 @@ def build_assassination(
     paused_seconds = silence_seconds - health.measure_seconds(received_at, now.monotonic)
     interval_ms = max(int(state.table.interval_ms[slot]), int(state.table.interval_ms[state.local_slot]))
     # Heartbeats spread slowly in an idle cluster, so a long silence proves nothing while its monitors reach it.
-    is_admitted = state.follows_verdicts and state.table.liveness[slot] == LivenessCode.ALIVE
+    is_admitted = state.uses_monitors and state.table.liveness[slot] == LivenessCode.ALIVE
     if (is_admitted or silence_seconds - paused_seconds < STALL_INTERVALS * interval_ms / 1000) and not force:
         if paused_seconds > 1:
             raise LifecycleError(

@@ -53,6 +53,10 @@ from gossiper.core.table import NO_PEER, LivenessCode
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 
+#: The number of peers that monitor each member.
+MONITOR_COUNT: Final = 4
+#: The number of monitors that must agree on a conviction. One broken link then neither causes nor prevents it.
+VOTES_REQUIRED: Final = 3
 #: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
 LATE_INTERVALS: Final = 1.25
 LATE_FRACTION: Final = 1 / 2
@@ -84,24 +88,6 @@ REQUESTS_IN_FLIGHT_MAX: Final = 32
 TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MonitorPolicy:
-    """The settings for monitor-based failure detection."""
-
-    count: int = 4
-    """The number of monitors per endpoint. 0 disables monitors, leaving only the heartbeats in digests."""
-    confirmations: int = 3
-    """The number of monitors that must agree on a conviction. If there are fewer monitors, all must agree."""
-    majority: bool = False
-    """Whether every member monitors every other, and a conviction needs more than half of all members.
-
-    The minority side of a partition then convicts no one, as in Redis Cluster. This suits up to about fifty members.
-    """
-    threshold: float = 8.0
-    """The phi above which an endpoint is suspected."""
-    model: NormalModel = field(default=NormalModel())
-
-
 @dataclass(slots=True, eq=False)
 class Investigation:
     """What this node knows about a live member that may have failed. Times are on the monotonic clock."""
@@ -130,17 +116,27 @@ class Investigation:
 
 
 class Monitors:
-    """Probes, suspects and convicts peers. The caller must call ``step`` again at the monotonic time ``due``."""
+    """Probes, suspects and convicts peers. The caller must call ``step`` again at the monotonic time ``due``.
+
+    It opens no investigations unless ``state.uses_monitors`` is True.
+    """
 
     def __init__(
-        self, state: ClusterState, overlay: Overlay, policy: MonitorPolicy, interval_seconds: float, rng: Random
+        self,
+        state: ClusterState,
+        overlay: Overlay,
+        interval_seconds: float,
+        rng: Random,
+        *,
+        phi_threshold: float,
+        acceptable_pause_seconds: float,
     ) -> None:
-        self.policy = policy
         self.health = LocalHealth(interval_seconds)
         windows = ArrivalWindows(
             size=1000, first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds
         )
-        self.detector = PhiAccrualFailureDetector(threshold=policy.threshold, model=policy.model, windows=windows)
+        model = NormalModel(acceptable_pause_seconds=acceptable_pause_seconds)
+        self.detector = PhiAccrualFailureDetector(threshold=phi_threshold, model=model, windows=windows)
         """The failure detector for pushed heartbeats."""
         self.watches = Watches(state, self.detector, interval_seconds)
         self.investigations: dict[int, Investigation] = {}
@@ -169,18 +165,12 @@ class Monitors:
         """Return the endpoints that monitor ``slot``. A member that this node suspects gives way to the next one."""
         table = self._state.table
         is_eligible = (table.liveness == LivenessCode.ALIVE) & ~table.uses_heartbeats
-        if self.policy.majority:
-            slots = [monitor for monitor in np.flatnonzero(is_eligible & ~table.is_guest).tolist() if monitor != slot]
-        else:
-            slots = find_adjacent(table, slot, np.flatnonzero(is_eligible), self.policy.count, backward=True)
+        slots = find_adjacent(table, slot, np.flatnonzero(is_eligible), MONITOR_COUNT, backward=True)
         return list(map(table.get_endpoint, slots))
 
     def required_votes(self, monitor_count: int) -> int:
-        """Return the number of votes that a conviction needs, given the number of monitors."""
-        if self.policy.majority:
-            table = self._state.table
-            return int(np.count_nonzero(table.is_confirmed & ~table.has_dead_status & ~table.is_guest)) // 2 + 1
-        return max(1, min(self.policy.confirmations, monitor_count))
+        """Return the number of votes that a conviction needs, given the number of monitors. Fewer must all agree."""
+        return max(1, min(VOTES_REQUIRED, monitor_count))
 
     def list_voters(self, slot: int) -> tuple[str, ...]:
         """Return the members whose current votes against ``slot`` this node holds, starting with its own."""
@@ -269,7 +259,7 @@ class Monitors:
 
     def start_round(self, *, may_watch: bool) -> list[Effect]:
         """Renew the streams, check that their heartbeats are on time, and look for members to readmit."""
-        if not self.policy.count:
+        if not self._state.uses_monitors:
             return []
         effects = self.watches.update() if may_watch else []
         self._check_watches()
@@ -280,14 +270,14 @@ class Monitors:
             self.verify_convictions(self._state.live_slots().tolist())
         slots = self._state.find_returning_slots(self._interval_seconds * 2)
         for slot in self._rng.sample(slots, min(len(slots), PROBES_IN_FLIGHT_MAX)) if not self.health.score else ():
-            if self._state.endpoint in self.find_monitors(slot)[: self.policy.count]:
+            if self._state.endpoint in self.find_monitors(slot):
                 self._state.request_probe(slot)
         return effects
 
     def replace_lost_watch(self) -> list[Effect]:
         """Watch the next member immediately if none is watched. Other changes of the ring wait for the next round."""
         is_watching = any(map(self.watches.is_current, self.watches.targets))
-        return [] if is_watching or not self.policy.count else self.watches.update()
+        return [] if is_watching or not self._state.uses_monitors else self.watches.update()
 
     def _check_watches(self) -> None:
         now = self._state.now.monotonic
@@ -331,7 +321,7 @@ class Monitors:
     def handle_call_failure(self, peer: str) -> None:
         """Investigate a neighbor after a call to it has failed. Other members are left to their own monitors."""
         slot = self._state.table.find_slot(peer)
-        if self.policy.count and slot is not None and peer in self._overlay.neighbors:
+        if self._state.uses_monitors and slot is not None and peer in self._overlay.neighbors:
             self._coordinate(slot, self._state.now.monotonic)
 
     def _coordinate(self, slot: int, silent_since: float) -> None:
@@ -419,7 +409,7 @@ class Monitors:
     def handle_indirect_probe(self, request: IndirectEchoRequest) -> None:
         """Start or continue probing members for the sender of ``request``."""
         now, peer = self._state.now.monotonic, request.sender.endpoint
-        for target in request.targets if self.policy.count and peer in self._state.table else ():
+        for target in request.targets if self._state.uses_monitors and peer in self._state.table else ():
             if (slot := self._find_live_slot(target.endpoint, target.generation)) is None:
                 continue
             silent_since = now - target.silence_ms / 1000
@@ -462,7 +452,7 @@ class Monitors:
     def handle_convictions(self, convictions: Iterable[Conviction]) -> None:
         """Apply the convictions on which enough monitors have agreed. Their verdicts must have been applied already."""
         state = self._state
-        for conviction in convictions if self.policy.count else ():
+        for conviction in convictions if self._state.uses_monitors else ():
             slot = self._find_live_slot(conviction.endpoint, conviction.generation)
             if slot is None or conviction.verdict != state.table.verdict[slot] or conviction.verdict % 2:
                 continue
@@ -551,10 +541,8 @@ class Monitors:
 
     def _convict(self, slot: int, investigation: Investigation) -> bool:
         state, voters = self._state, self.list_voters(slot)
-        if self.policy.majority:
-            voters = tuple(voter for voter in voters if not state.table.is_guest[state.table.find_slot(voter) or 0])
         # The suspect itself is not alive, and a small cluster has fewer monitors than a conviction normally needs.
-        required_votes = self.required_votes(min(self.policy.count, state.count_monitoring_members()))
+        required_votes = self.required_votes(state.count_monitoring_members())
         if investigation.is_coordinator and len(voters) >= required_votes and not self._awaits_watcher(slot, voters):
             state.convict(slot, voters[:OBSERVERS_MAX])
         elif state.has_unverified_conviction(slot):
@@ -564,7 +552,7 @@ class Monitors:
     def _awaits_watcher(self, slot: int, voters: tuple[str, ...]) -> bool:
         """Return True if the member's watcher is probing it but has not voted. Only it knows if the member is slow."""
         relays = self.investigations[slot].relays
-        watchers = [] if self.policy.majority else self.find_monitors(slot)[:1]
+        watchers = self.find_monitors(slot)[:1]
         return any(relays.get(watcher) and watcher not in voters for watcher in watchers)
 
     def _ask(self, slot: int, investigation: Investigation) -> None:

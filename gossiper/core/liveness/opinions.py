@@ -34,7 +34,7 @@ def build_opinion(state: ClusterState, monitors: Monitors, endpoint: str) -> Opi
         heartbeat=view.heartbeat,
         silence_seconds=measure_age(max(replied_at, float(table.generated_at[slot]))),
         direct_silence_seconds=measure_age(replied_at),
-        monitoring=bool(monitors.policy.count) and view.alive and state.endpoint in monitors.find_monitors(slot),
+        monitoring=state.uses_monitors and view.alive and state.endpoint in monitors.find_monitors(slot),
         suspecting=view.liveness is Liveness.SUSPECT,
     )
 

@@ -12,7 +12,6 @@ from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.application_states import format_left_status, format_removed_status
 from gossiper.core.effects import RequestReceived, SendReply, Stop, Warn
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     DigestColumns,
     EndpointState,
@@ -130,7 +129,7 @@ def is_healthy(cluster: Cluster, size: int) -> bool:
 @pytest.fixture(scope="module", params=["compact", "plain", "monitors"])
 def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
     """Return a cluster of four members. With compact digests, it has run long enough to have a census."""
-    cluster = Cluster(0, monitor_policy=MonitorPolicy(count=4 if request.param == "monitors" else 0))
+    cluster = Cluster(0, uses_monitors=request.param == "monitors")
     for member in (A, B, C, D):
         cluster.add(member, values={"CAPABILITIES": f"plain,{request.param}"})
     cluster.run(65 if request.param == "compact" else 15)
@@ -199,8 +198,8 @@ def test_member_cannot_forge_signed_state_of_another(
     assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
 
 
-def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
-    cluster = make_converged_cluster(3, monitor_policy=MonitorPolicy(majority=True))
+def test_unconfirmed_endpoints_cannot_fill_table_or_prevent_convictions() -> None:
+    cluster = make_converged_cluster(3, uses_monitors=True)
     now = int(cluster.now.wall)
     for batch in range(3):
         forged_states = [make_state(f"10.1.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
@@ -210,7 +209,7 @@ def test_unconfirmed_endpoints_cannot_fill_table_or_affect_majority() -> None:
     del cluster.engines[C]
     cluster.run(15)
     assert cluster.get_view(A)[B][1] == "alive"
-    assert cluster.get_view(A)[C][1] == "down", "unconfirmed endpoints should not count toward the majority"
+    assert cluster.get_view(A)[C][1] == "down", "unconfirmed endpoints should not count as monitors"
     cluster.add(D)
     cluster.run(40)
     assert cluster.get_view(A)[D][1] == "alive", "endpoints that never reply should be evicted"
@@ -263,7 +262,7 @@ def test_node_never_adopts_generation_that_peers_would_reject() -> None:
 
 
 def test_failure_detector_report_omits_removed_endpoint() -> None:
-    cluster = make_converged_cluster(3, monitor_policy=MonitorPolicy())
+    cluster = make_converged_cluster(3, uses_monitors=True)
     engine, recorder = cluster.engines[A], cluster.recorders[A]
     assert C in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
     engine.state.table.remove(C)

@@ -10,7 +10,6 @@ from engine_cluster import Cluster, make_monitored_cluster
 
 from gossiper.core.application_states import HEARTBEATS
 from gossiper.core.effects import Publish, Send, ShutdownRequested, TimerDue, Warn, WatchEnded
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.messages import Rumour
 
@@ -29,16 +28,15 @@ def find_watcher(cluster: Cluster, endpoint: str) -> str:
 # -- a healthy cluster -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", [1, 4, 32])
 @pytest.mark.parametrize("size", [2, 5, 12])
-def test_nodes_agree_on_the_monitors_and_the_first_one_watches(size: int, count: int) -> None:
-    cluster = make_monitored_cluster(size, MonitorPolicy(count=count))
+def test_nodes_agree_on_the_monitors_and_the_first_one_watches(size: int) -> None:
+    cluster = make_monitored_cluster(size)
     for name in cluster.engines:
         (monitors,) = {
             tuple(engine.monitors.find_monitors(engine.state.table.find_slots((name,)).item()))
             for engine in cluster.engines.values()
         }
-        assert len(set(monitors) - {name}) == min(count, size - 1)
+        assert len(set(monitors) - {name}) == min(4, size - 1)
         assert monitors[0] == find_watcher(cluster, name)
 
 
@@ -122,17 +120,6 @@ def test_partitions_convict_each_other_and_recover_without_convicting_their_own_
     cluster.run(10)
     assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
     assert sorted((observer, event.endpoint) for observer, event in cluster.get_convictions()) == sorted(links)
-
-
-def test_majority_policy_prevents_conviction_by_minority() -> None:
-    cluster = make_monitored_cluster(5, MonitorPolicy(majority=True))
-    cluster.isolate(A, B)
-    cluster.run(15)
-    assert [view[1] for _, view in sorted(cluster.get_view(A).items())] == ["alive"] * 2 + ["suspect"] * 3
-    assert [view[1] for _, view in sorted(cluster.get_view(C).items())] == ["down"] * 2 + ["alive"] * 3
-    cluster.cut_links.clear()
-    cluster.run(10)
-    assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
 
 
 # -- false alarms ------------------------------------------------------------------------------------------------------
@@ -225,7 +212,7 @@ def make_mixed_cluster(size: int, step: int) -> tuple[Cluster, list[str]]:
     for number in range(size):
         endpoint = f"10.0.0.{number}:7000"
         if number % step == 1:
-            cluster.add(endpoint, monitor_policy=MonitorPolicy())
+            cluster.add(endpoint, uses_monitors=True)
         else:
             cluster.add(endpoint, values={"CAPABILITIES": f"plain,{HEARTBEATS}"})
             others.append(endpoint)

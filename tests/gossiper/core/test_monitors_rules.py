@@ -18,7 +18,7 @@ from state_driver import (
 )
 
 from gossiper.core.effects import EnableRequested, SendFailed, ShutdownRequested, WatchEnded
-from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX, MonitorPolicy
+from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX
 from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
 from gossiper.core.messages import (
     Conviction,
@@ -43,8 +43,8 @@ ALIVE, SUSPECT, DOWN = Liveness.ALIVE, Liveness.SUSPECT, Liveness.DOWN
 class MonitorDriver(EngineDriver):
     """A node that has just received a heartbeat from `target`, the member that it watches."""
 
-    def __init__(self, size: int = 12, policy: MonitorPolicy | None = None) -> None:
-        super().__init__(size, policy=policy)
+    def __init__(self, size: int = 12) -> None:
+        super().__init__(size)
         self.run(10.01)
         (self.target,) = self.watched
         self.relays = [peer for peer in self.find_monitors(self.target) if peer != LOCAL]
@@ -177,16 +177,6 @@ def test_silent_neighbors_give_way_and_the_others_are_probed() -> None:
 
 def test_the_quorum_is_capped_by_the_number_of_monitors() -> None:
     assert [MonitorDriver().monitors.required_votes(count) for count in range(6)] == [1, 1, 2, 3, 3, 3]
-
-
-@pytest.mark.parametrize(("size", "expected"), [(7, 3), (8, 3), (9, 4)])
-def test_a_majority_counts_down_members_but_not_guests_or_departed_nodes(size: int, expected: int) -> None:
-    node = EngineDriver(size, policy=MonitorPolicy(majority=True))
-    for peer, status in zip(node.peers, ("BOOT", "BOOT", "LEFT", "LEFT"), strict=False):
-        node.apply(peer, {"STATUS": status}, 20)
-    node.state.convict(node.slot(node.peers[-1]), ())
-    node.apply(STRANGER, {"STATUS": "NORMAL"})
-    assert node.monitors.required_votes(1) == expected
 
 
 # -- invariant 1: only a reply ends an investigation -------------------------------------------------------------------

@@ -14,7 +14,6 @@ from gossiper.core.application_states import HEARTBEATS
 from gossiper.core.effects import Publish, Warn
 from gossiper.core.exchange.schedule import ACTIVE_ROUNDS, IDLE_ROUNDS, POLLS_MAX, QUIET_POLLS
 from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     EchoRequest,
     GossipDigestAck,
@@ -30,7 +29,7 @@ FIRST_PEER = list_peers(1)[0]
 
 
 def make_idle_node(size: int = 12, **settings: object) -> EngineDriver:
-    node = EngineDriver(size, policy=None, **settings)
+    node = EngineDriver(size, **settings)
     node.run(ACTIVE_ROUNDS + 0.5)
     return node
 
@@ -79,7 +78,7 @@ def test_quiet_key_spreads_through_an_idle_cluster() -> None:
 
 
 def test_node_without_monitors_never_backs_off() -> None:
-    node = EngineDriver(3, policy=MonitorPolicy(count=0))
+    node = EngineDriver(3, uses_monitors=False)
     for peer in node.peers:
         node.reply(peer)
     node.run(0.5)
@@ -196,7 +195,7 @@ def test_joins_are_batched_but_do_not_delay_other_updates() -> None:
 
 
 def test_members_that_start_together_converge_with_a_linear_number_of_probes() -> None:
-    cluster = Cluster(40, monitor_policy=MonitorPolicy())
+    cluster = Cluster(40, uses_monitors=True)
     cluster.run(8)
     assert cluster.is_converged()
     assert cluster.sent_counts["EchoRequest"] <= 4 * 40

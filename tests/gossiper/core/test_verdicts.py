@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from state_driver import GENERATION, A, StateDriver
 
 from gossiper.core.effects import Count, RequestReceived, SendReply
-from gossiper.core.liveness.monitors import MonitorPolicy
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     Conviction,
@@ -46,7 +45,7 @@ def get_verdicts(cluster: Cluster, endpoint: str) -> set[int]:
 @settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=8))
 def test_highest_verdict_wins_and_never_marks_a_live_member_down(verdicts: list[int]) -> None:
-    node = StateDriver(follows_verdicts=True)
+    node = StateDriver(uses_monitors=True)
     for count, verdict in enumerate(verdicts, 1):
         was_alive = count > 1 and node.view().alive
         node.apply(A, {"STATUS": "NORMAL"}, verdict=verdict)
@@ -56,7 +55,7 @@ def test_highest_verdict_wins_and_never_marks_a_live_member_down(verdicts: list[
 
 
 def test_verdict_belongs_to_one_generation() -> None:
-    node = StateDriver(follows_verdicts=True)
+    node = StateDriver(uses_monitors=True)
     node.apply(A, {"STATUS": "NORMAL"}, verdict=3)
     node.apply(A, {"STATUS": "NORMAL"}, generation=GENERATION + 2)
     node.apply(A, {"STATUS": "NORMAL"}, verdict=5)
@@ -64,7 +63,7 @@ def test_verdict_belongs_to_one_generation() -> None:
 
 
 def test_admission_does_not_revive_a_stopped_generation() -> None:
-    node = StateDriver(follows_verdicts=True)
+    node = StateDriver(uses_monitors=True)
     node.apply(A, {"STATUS": "shutdown,true"}, verdict=3)
     assert node.view().liveness is Liveness.DOWN
 
@@ -80,7 +79,7 @@ def test_node_without_monitors_relays_a_verdict_but_does_not_follow_it() -> None
 
 @pytest.mark.parametrize("form", ["plain", "compact"])
 def test_digests_repair_a_missed_conviction_and_a_missed_readmission(form: str) -> None:
-    cluster = Cluster(0, monitor_policy=MonitorPolicy())
+    cluster = Cluster(0, uses_monitors=True)
     for number in range(10):
         cluster.add(f"10.0.0.{number}:7000", values={"CAPABILITIES": f"plain,{form}"})
     cluster.run(70 if form == "compact" else 12)
@@ -223,7 +222,7 @@ def flap(node: StateDriver, *, fails_after: int | None = None) -> int:
 
 
 def make_node() -> StateDriver:
-    node = StateDriver(follows_verdicts=True)
+    node = StateDriver(uses_monitors=True)
     node.add_member()
     node.add_member("10.0.0.99:7000")  # Only a majority imposes a probation.
     return node

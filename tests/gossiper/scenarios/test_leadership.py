@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from members import Members, cluster_of
+from members import DROP_FAULT, Members, cluster_of
 
 from gossiper import AsyncGossiper, Leader, LeaderChanged
 from gossiper.core.roles import parse_role_numbers
@@ -190,13 +190,14 @@ async def test_leader_says_why_it_resigns(cluster: Members, caplog: pytest.LogCa
     await cluster.wait_until(lambda: "in contact with 1 member(s), but min_members is 2" in caplog.text)
 
 
-@cluster_of(5, metadata=WORKERS, min_members=3, conviction="majority")
+@cluster_of(5, metadata=WORKERS, min_members=3)
 async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None:
     old, _ = await elect(cluster)
     other, *majority = (node for node in cluster.nodes if node is not old)
     cluster.split([old, other], majority)
+    cluster.network.faults = lambda crossing: DROP_FAULT if crossing.method == "suspicion" else None
     await asyncio.sleep(30)
-    assert len(old.members(alive=True)) >= 3, "the minority cannot convict the others"
+    assert len(old.members(alive=True)) >= 3, "without votes, nobody can convict a member"
     assert not {claim.endpoint for claim in list_claims(cluster)} & {old.endpoint, other.endpoint}
     await cluster.heal()
 

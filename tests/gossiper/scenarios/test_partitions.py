@@ -75,8 +75,8 @@ async def test_delayed_and_reordered_values_leave_no_gap(cluster: Members) -> No
     await cluster.assert_stays_converged(20)
 
 
-@cluster_of(18, conviction="majority")
-async def test_majority_convicts_many_members_that_hang_simultaneously(cluster: Members) -> None:
+@cluster_of(18)
+async def test_many_members_that_hang_simultaneously_are_convicted(cluster: Members) -> None:
     """Probes to hung members must not exhaust the in-flight limit, because suspicions still have to be sent."""
     hung_nodes, live_nodes = cluster.nodes[:8], cluster.nodes[8:]
     for node in hung_nodes:
