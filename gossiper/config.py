@@ -34,7 +34,7 @@ _DAY_SECONDS: Final = 86_400
 _SETTING_BY_KEY: Final = {"DC": "datacenter", "RACK": "rack", "RELEASE_VERSION": "release_version"}
 #: The allowed values of each enumerated setting.
 _SETTING_CHOICES: Final = {
-    "initial_status": ("NORMAL", "BOOT", "hibernate"),
+    "initial_status": ("NORMAL", "BOOT"),
     "digest_form": DIGEST_FORMS,
     "failure_detection": ("monitors", "heartbeats"),
 }
@@ -80,8 +80,8 @@ class GossipConfig:
         shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
             cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
             Default: 30 gossip intervals, but at least 10 seconds.
-        initial_status: The status after startup: "NORMAL", "BOOT" (until the application calls
-            ``set_status("NORMAL")``) or "hibernate". Default: "NORMAL".
+        initial_status: The status after startup: "NORMAL", or "BOOT" until the application calls
+            ``set_status("NORMAL")``. Default: "NORMAL".
         replace: The host id or endpoint of a dead node that this node replaces. Default: none.
         replace_needs_majority: Allow the replacement only while a majority of members is alive. Enable this if the
             application stores data in quorums, because the minority side of a partition could otherwise replace nodes

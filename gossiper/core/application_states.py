@@ -11,13 +11,10 @@ STATUS          value                   meaning
 ==============  ======================  ============================================================
 (none)          key absent              not a member: a client, or a node that has just started
 BOOT            BOOT                    joining, and not a member yet
-BOOT_REPLACE    BOOT_REPLACE,endpoint   joining as the replacement of another node
 NORMAL          NORMAL                  a member
 LEAVING         LEAVING                 about to leave permanently
 LEFT            LEFT,expire_ms          has left permanently
 shutdown        shutdown,true           has stopped, and may restart
-hibernate       hibernate,true          only receives gossip
-removing        removing,host_id        being removed by an operator
 removed         removed,host_id,exp_ms  removed by an operator
 ==============  ======================  ============================================================
 
@@ -110,50 +107,40 @@ class Status(StrEnum):
 
     NONE = ""
     BOOT = "BOOT"
-    BOOT_REPLACE = "BOOT_REPLACE"
     NORMAL = "NORMAL"
     LEAVING = "LEAVING"
     LEFT = "LEFT"
     SHUTDOWN = "shutdown"
-    HIBERNATE = "hibernate"
-    REMOVING = "removing"
     REMOVED = "removed"
 
 
 #: The statuses that may follow each status within a generation.
 TRANSITIONS: Final = MappingProxyType(
     {
-        Status.NONE: frozenset(
-            {Status.BOOT, Status.BOOT_REPLACE, Status.NORMAL, Status.HIBERNATE, Status.LEFT, Status.SHUTDOWN}
-        ),
-        Status.BOOT: frozenset({Status.NORMAL, Status.LEFT, Status.HIBERNATE, Status.SHUTDOWN}),
-        Status.BOOT_REPLACE: frozenset({Status.NORMAL, Status.LEFT, Status.HIBERNATE, Status.SHUTDOWN}),
+        Status.NONE: frozenset({Status.BOOT, Status.NORMAL, Status.LEFT, Status.SHUTDOWN}),
+        Status.BOOT: frozenset({Status.NORMAL, Status.LEFT, Status.SHUTDOWN}),
         Status.NORMAL: frozenset({Status.LEAVING, Status.LEFT, Status.SHUTDOWN}),
         Status.LEAVING: frozenset({Status.LEFT, Status.NORMAL, Status.SHUTDOWN}),
-        Status.HIBERNATE: frozenset({Status.BOOT, Status.NORMAL, Status.LEFT}),
         Status.LEFT: frozenset[Status](),
         Status.SHUTDOWN: frozenset[Status](),
-        Status.REMOVING: frozenset({Status.REMOVED}),
         Status.REMOVED: frozenset[Status](),
     }
 )
-#: The statuses in which a generation may start.
-INITIAL_STATUSES: Final = frozenset({Status.NONE, Status.BOOT, Status.BOOT_REPLACE, Status.NORMAL, Status.HIBERNATE})
-#: The statuses in which a node is never considered alive or chosen for gossip (Cassandra's DEAD_STATES).
-DEAD_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.LEFT, Status.HIBERNATE})
-#: The final statuses of a generation, after which it publishes nothing newer.
-STOPPED_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.LEFT, Status.SHUTDOWN})
-#: The statuses in which a node stops without a shutdown announcement (Cassandra's SILENT_SHUTDOWN_STATES).
-SILENT_STATUSES: Final = DEAD_STATUSES | {Status.BOOT, Status.BOOT_REPLACE, Status.NONE}
-#: The statuses of a former member, which is forgotten at the expiry time in its STATUS value.
-GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
-#: The statuses of a node that is or was a member. A node's REPLACES value only takes effect in these statuses.
-JOINED_STATUSES: Final = frozenset(
-    {Status.NORMAL, Status.LEAVING, Status.LEFT, Status.SHUTDOWN, Status.REMOVING, Status.REMOVED}
-)
 #: The statuses of a node that is not a member yet. It is forgotten after a period of silence, like Cassandra's fat
 #: clients and failed bootstraps.
-GUEST_STATUSES: Final = frozenset({Status.NONE, Status.BOOT, Status.BOOT_REPLACE})
+GUEST_STATUSES: Final = frozenset({Status.NONE, Status.BOOT})
+#: The statuses in which a generation may start.
+INITIAL_STATUSES: Final = GUEST_STATUSES | {Status.NORMAL}
+#: The statuses of a former member (Cassandra's DEAD_STATES). It is never chosen for gossip, and is forgotten at the
+#: expiry time in its STATUS value.
+GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
+#: The final statuses of a generation, after which it publishes nothing newer and is never considered alive.
+STOPPED_STATUSES: Final = GONE_STATUSES | {Status.SHUTDOWN}
+#: The statuses in which a node stops without a shutdown announcement (Cassandra's SILENT_SHUTDOWN_STATES).
+SILENT_STATUSES: Final = GUEST_STATUSES | GONE_STATUSES
+#: The statuses of a node that is or was a member. A node's REPLACES value only takes effect in these statuses, so a
+#: replacement that fails while it is joining does not make the cluster forget the dead node.
+JOINED_STATUSES: Final = STOPPED_STATUSES | {Status.NORMAL, Status.LEAVING}
 
 #: How long a node that left or was removed is remembered. Any peer whose outage is shorter than this still learns of
 #: the departure. This is Cassandra's ``aVeryLongTime``.

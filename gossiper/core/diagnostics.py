@@ -87,7 +87,7 @@ class Diagnostics:
             )
             effects.append(Warn("clock_set_back", text))
         live_count = len(state.live_slots())
-        if self.was_probed or not live_count or table.has_dead_status[state.local_slot]:
+        if self.was_probed or not live_count or table.is_gone[state.local_slot]:
             self._unprobed_since = math.inf
         elif self._unprobed_since == math.inf:
             self._unprobed_since = now.monotonic

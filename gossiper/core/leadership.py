@@ -271,7 +271,7 @@ class Leadership:
         """
         table, now = self._state.table, self._state.now.monotonic
         slot = table.find_slot(endpoint)
-        if slot is None or table.is_stopped[slot] or table.has_dead_status[slot]:
+        if slot is None or table.is_stopped[slot]:
             return False
         if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
             return True

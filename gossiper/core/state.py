@@ -301,9 +301,7 @@ class ClusterState:
         is_unconfirmed = table.in_use & ~table.is_confirmed
         if not solicited and np.count_nonzero(is_unconfirmed) >= UNCONFIRMED_ENDPOINTS_MAX:
             # Evict unconfirmed endpoints that do not reply, to make room for nodes that want to join.
-            for slot in (
-                (is_unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.has_dead_status).nonzero()[0].tolist()
-            ):
+            for slot in (is_unconfirmed & (table.liveness == LivenessCode.DOWN) & ~table.is_gone).nonzero()[0].tolist():
                 self._forget(slot, "silent", self.now.monotonic + QUARANTINE_INTERVALS)
             is_unconfirmed = table.in_use & ~table.is_confirmed
         self._new_endpoint_budget = ENDPOINTS_MAX - len(table)
@@ -501,9 +499,10 @@ class ClusterState:
         table.probe_generation[slot] = 0
         table.known_since[slot] = self.now.monotonic
         table.set_states(slot, dict(full_state.values), self.now.wall_ms)
-        is_dead = table.is_stopped[slot] or table.has_dead_status[slot]
-        table.set_liveness(slot, LivenessCode.DOWN if is_dead else LivenessCode.UNKNOWN)
-        if not table.is_stopped[slot]:
+        if table.is_stopped[slot]:
+            table.set_liveness(slot, LivenessCode.DOWN)
+        else:
+            table.set_liveness(slot, LivenessCode.UNKNOWN)
             self._record_heartbeat(slot, state.heartbeat, sender_slot)
 
     def _merge(self, slot: int, state: EndpointState, sender_slot: int | None) -> bool:
@@ -534,7 +533,7 @@ class ClusterState:
             self._change_states(slot, states, old)
         if merged_states == old_states:
             return False
-        if table.is_stopped[slot] or table.has_dead_status[slot]:
+        if table.is_stopped[slot]:
             self.mark_dead(slot, self.get_view(slot).status)
         self._notify_departure(slot, old)
         self._apply_identity(state.endpoint)
@@ -719,7 +718,7 @@ class ClusterState:
         is_overdue &= ~table.was_alive | (silences_seconds > self._forget_seconds)
         is_down = table.in_use & (table.liveness == LivenessCode.DOWN)
         # An unconfirmed endpoint may have been fabricated by a peer.
-        is_unconfirmed = ~table.is_confirmed & ~table.has_dead_status
+        is_unconfirmed = ~table.is_confirmed & ~table.is_gone
         for slot in (
             (is_down & (table.is_guest | is_address_only | is_partial | is_overdue | is_unconfirmed))
             .nonzero()[0]
@@ -762,7 +761,7 @@ class ClusterState:
         table.received_from[slots] = np.where(slots == peer, NO_PEER, peer)
         self.detector.windows.report(slots, now)
         if not self.uses_monitors:
-            table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.has_dead_status[slots]
+            table.needs_probe[slots] = (table.liveness[slots] != LivenessCode.ALIVE) & ~table.is_gone[slots]
 
     def _record_heartbeat(self, slot: int, heartbeat: int, sender_slot: int | None) -> None:
         """Do the work of ``_record_heartbeats`` for one slot, for which numpy would be slow."""
@@ -778,7 +777,7 @@ class ClusterState:
     def request_probe(self, slot: int) -> None:
         """Flag an endpoint for a probe if it is not alive, because it appears to be running."""
         table = self.table
-        if not (table.is_alive(slot) or table.has_dead_status[slot] or table.is_stopped[slot]):
+        if not (table.is_alive(slot) or table.is_stopped[slot]):
             table.needs_probe[slot] = True
 
     def find_returning_slots(self, seconds: float) -> list[int]:
@@ -793,7 +792,7 @@ class ClusterState:
         """Return the slots that are flagged for a probe and have not been probed in this round."""
         table = self.table
         is_candidate = table.needs_probe & ~table.probed_this_round & (table.probe_generation == 0)
-        is_candidate &= ~table.is_stopped & ~table.has_dead_status
+        is_candidate &= ~table.is_stopped
         return np.flatnonzero(is_candidate)
 
     def mark_probe_sent(self, slot: int) -> None:
@@ -822,7 +821,7 @@ class ClusterState:
         table, now, generation = self.table, self.now.monotonic, reply.sender.generation
         if isinstance(reply, EchoReply):
             table.probe_generation[slot] = 0
-        if generation != table.generation.item(slot) or table.is_stopped[slot] or table.has_dead_status[slot]:
+        if generation != table.generation.item(slot) or table.is_stopped[slot]:
             return False
         if is_plausible_heartbeat(
             generation, table.interval_ms.item(slot), reply.heartbeat, wall=self.latest_wall_seconds
@@ -873,7 +872,7 @@ class ClusterState:
     def _find_flapping_members(self) -> tuple[Mask, int]:
         """Return a mask of the members that this node has recently convicted twice, and the number of all members."""
         table = self.table
-        is_member = table.is_confirmed & ~table.has_dead_status & ~table.is_stopped
+        is_member = table.is_confirmed & ~table.is_stopped
         memory_seconds = FLAP_MEMORY_INTERVALS * int(table.interval_ms[self.local_slot]) / 1000
         is_flapping = (table.conviction_count > 1) & (table.convicted_at > self.now.monotonic - memory_seconds)
         return is_flapping & is_member, int(np.count_nonzero(is_member))
@@ -930,7 +929,7 @@ class ClusterState:
                 table.convicted_at[slot], table.conviction_count[slot] = self.now.monotonic, verdict // 2
                 self.mark_dead(slot, "convicted")
                 self._apply_identity(endpoint)
-        elif not (table.is_stopped[slot] or table.has_dead_status[slot]):
+        elif not table.is_stopped[slot]:
             self._mark_alive(slot)
 
     def _set_verdict(self, slot: int, verdict: int) -> None:
@@ -1001,7 +1000,7 @@ class ClusterState:
         table, slots = self.table, self._get_slots()[2]
         if not len(slots):
             return slots
-        return slots.compress((table.liveness[slots] == LivenessCode.DOWN) & ~table.has_dead_status[slots])
+        return slots.compress((table.liveness[slots] == LivenessCode.DOWN) & ~table.is_gone[slots])
 
     def count_monitoring_members(self) -> int:
         """Return the number of ALIVE members that can vote, including this node."""
@@ -1029,7 +1028,7 @@ def is_conviction(verdict: int) -> bool:
 
 
 def _apply_sort_key(state: EndpointState) -> tuple[bool, int, str]:
-    is_joining = parse_status(state.get(ApplicationState.STATUS)) in {Status.BOOT, Status.BOOT_REPLACE}
+    is_joining = parse_status(state.get(ApplicationState.STATUS)) == Status.BOOT
     return is_joining, state.generation, state.endpoint
 
 

@@ -15,7 +15,6 @@ from xxhash import xxh3_128_digest
 
 from gossiper.core.application_states import (
     COMPACT,
-    DEAD_STATUSES,
     GONE_STATUSES,
     GUEST_STATUSES,
     HEARTBEATS,
@@ -87,8 +86,8 @@ class EndpointTable:
         """The version up to which the owner has purged its tombstones."""
 
         # Fields that ``set_states`` derives from the application states.
-        self.has_dead_status = _new_column(np.bool_, default=False)
-        """Whether the published status is in ``DEAD_STATUSES``. Detected failures are in ``liveness`` instead."""
+        self.is_gone = _new_column(np.bool_, default=False)
+        """Whether the published status is in ``GONE_STATUSES``. Detected failures are in ``liveness`` instead."""
         self.is_stopped = _new_column(np.bool_, default=False)
         """Whether the status is in ``STOPPED_STATUSES``, after which nothing is published in this generation."""
         self.is_guest = _new_column(np.bool_, default=False)
@@ -343,7 +342,7 @@ class EndpointTable:
         value = states.get(ApplicationState.STATUS)
         text = "" if value is None or value.deleted else value.value
         status = parse_status(text)
-        self.has_dead_status[slot] = status in DEAD_STATUSES
+        self.is_gone[slot] = status in GONE_STATUSES
         self.is_stopped[slot] = status in STOPPED_STATUSES
         self.is_guest[slot] = status in GUEST_STATUSES
         self.has_replaces[slot] = ApplicationState.REPLACES in states

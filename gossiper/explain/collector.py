@@ -36,9 +36,7 @@ ADMISSION_INTERVALS: Final = 5
 
 _REASON_BY_STATUS: Final = {
     Status.SHUTDOWN: Reason.SHUT_DOWN,
-    Status.HIBERNATE: Reason.HIBERNATING,
     Status.LEFT: Reason.LEFT,
-    Status.REMOVING: Reason.REMOVED,
     Status.REMOVED: Reason.REMOVED,
 }
 _REASON_BY_LIVENESS: Final = {

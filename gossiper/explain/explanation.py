@@ -38,7 +38,6 @@ class Reason(StrEnum):
     SHUT_DOWN = "shut_down"
     GOSSIP_DISABLED = "gossip_off"
     """DOWN: the process is running, but gossip is disabled on it."""
-    HIBERNATING = "hibernates"
     LEFT = "left"
     REMOVED = "removed"
     """An operator removed the endpoint by running a command on the node in ``removed_by``."""

@@ -58,7 +58,6 @@ _VERDICT_BY_REASON: Final = {
         "is DOWN: it is running, but its gossip is disabled",
         "Run nodetool enablegossip on it, or restart it if it was drained.",
     ),
-    Reason.HIBERNATING: ("is DOWN: it is hibernating", ""),
     Reason.LEFT: ("has LEFT the cluster permanently", _REJOIN_ADVICE),
     Reason.SAVED_PEER_ONLY: (
         "is DOWN: no node has reported it since this node started",

@@ -631,7 +631,7 @@ class ProtocolRunner:
         certificate_samples = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
 
         def collect() -> list[Sample]:
-            liveness_codes = table.liveness[table.in_use & ~table.has_dead_status]
+            liveness_codes = table.liveness[table.in_use & ~table.is_gone]
             return [
                 *certificate_samples,
                 *(

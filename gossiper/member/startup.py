@@ -18,7 +18,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, ApplicationState, Status, parse_replaces
+from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, ApplicationState, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
@@ -435,7 +435,6 @@ def _build_initial_values(
     config: GossipConfig, host_id: str, endpoint: str, verdict: ShadowResult
 ) -> dict[str, str | None]:
     """Return the application states that the node publishes at startup."""
-    status = config.initial_status
     capabilities = [CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES]
     capabilities += [HEARTBEATS] * (config.failure_detection == "heartbeats")
     capabilities += [TLS_OPTIONAL] * config.is_tls_optional
@@ -448,7 +447,7 @@ def _build_initial_values(
         ApplicationState.CAPABILITIES: ",".join(capabilities),
         ApplicationState.HOST_ID: host_id,
         ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
-        ApplicationState.STATUS: f"{status},true" if status == Status.HIBERNATE else status,
+        ApplicationState.STATUS: config.initial_status,
     }
     if verdict.job_runs is not None:
         values[ApplicationState.JOB_RUNS] = verdict.job_runs

@@ -46,8 +46,6 @@ from peerkit.tls.signatures import SignatureError, get_certificate, sign, verify
 ORDER_LIFETIME_SECONDS_MAX: Final = 3600
 _PURPOSE: Final = "state"
 
-_REMOVAL_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED})
-
 
 class StateSignatures:
     """A signer and verifier of endpoint states. While TLS is optional, only removals are verified.
@@ -98,9 +96,7 @@ class StateSignatures:
     ) -> str:
         """Verify ``full_state`` and its signer's authority. Return an error message, or "" if it is accepted."""
         removed_by = full_state.get(ApplicationState.REMOVED_BY)
-        is_removal = (
-            removed_by is not None or parse_status(full_state.get(ApplicationState.STATUS)) in _REMOVAL_STATUSES
-        )
+        is_removal = removed_by is not None or parse_status(full_state.get(ApplicationState.STATUS)) == Status.REMOVED
         if self._tls.optional and not is_removal:
             return ""
         try:

@@ -14,14 +14,12 @@ from typing import Final
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.repair.membership import ReplicatedRange
-from gossiper import ApplicationState, AsyncGossiper, EndpointView, Status
+from gossiper import ApplicationState, AsyncGossiper, EndpointView
+from gossiper.core.application_states import GONE_STATUSES
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.coordinator import Placement
 from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList
 
-#: The statuses of members that have left or were removed by an operator. A node that is hibernating or has shut down
-#: is expected to return, and keeps its rows in the meantime.
-_DEPARTED_STATUSES: Final = frozenset({Status.REMOVING, Status.REMOVED, Status.LEFT})
 #: A description of the row format. Nodes with different formats cannot replicate to each other.
 _ROW_FORMAT: Final = "kv(key bytes primary key, value bytes) version=hlc:48+16 digest=xxh3_128 format=1"
 AWAITING_ROWS_KEY: Final = "kvstore.awaiting-rows"
@@ -48,7 +46,7 @@ def list_replica_endpoints(members: Iterable[EndpointView]) -> tuple[str, ...]:
     """
     members_by_identity: dict[str, EndpointView] = {}
     for member in members:
-        if member.get(ApplicationState.SCHEMA) is None or member.status in _DEPARTED_STATUSES or not member.confirmed:
+        if member.get(ApplicationState.SCHEMA) is None or member.status in GONE_STATUSES or not member.confirmed:
             continue
         identity = member.host_id or member.endpoint
         current = members_by_identity.get(identity)
@@ -69,9 +67,7 @@ def _find_unknown_endpoints(members: Sequence[EndpointView]) -> frozenset[str]:
     host_ids = {member.host_id for member in known if member.host_id}
     host_ids.update(node.host_id for member in known for node in member.replaces)
     return frozenset(
-        member.endpoint
-        for member in unknown
-        if member.status not in _DEPARTED_STATUSES and member.host_id not in host_ids
+        member.endpoint for member in unknown if member.status not in GONE_STATUSES and member.host_id not in host_ids
     )
 
 
@@ -79,7 +75,7 @@ def _observe_replicas(members: Iterable[EndpointView]) -> list[ReplicaEntry]:
     """Return an entry for each replica and each departure that gossip shows."""
     entries = []
     for member in members:
-        if member.status in _DEPARTED_STATUSES:
+        if member.status in GONE_STATUSES:
             entries.append(ReplicaEntry(member.host_id or "", retired_generation=member.generation))
         elif member.confirmed and member.get(ApplicationState.SCHEMA) is not None:
             entries.append(ReplicaEntry(member.host_id or "", member.generation, member.endpoint))
@@ -88,7 +84,7 @@ def _observe_replicas(members: Iterable[EndpointView]) -> list[ReplicaEntry]:
 
 def _find_absent_replicas(members: Sequence[EndpointView], replica_list: ReplicaList) -> list[ReplicaEntry]:
     """Return the listed replicas that gossip does not know at all."""
-    host_ids = {member.host_id for member in members if member.confirmed and member.status not in _DEPARTED_STATUSES}
+    host_ids = {member.host_id for member in members if member.confirmed and member.status not in GONE_STATUSES}
     return sorted(entry for entry in replica_list.active if entry.host_id not in host_ids)
 
 

@@ -33,10 +33,8 @@ _BOOTSTRAP_STATES: Final = {
     "NORMAL": "COMPLETED",
     "LEAVING": "COMPLETED",
     "shutdown": "COMPLETED",
-    "hibernate": "COMPLETED",
     "MOVING": "COMPLETED",
     "BOOT": "IN_PROGRESS",
-    "BOOT_REPLACE": "IN_PROGRESS",
     "LEFT": "DECOMMISSIONED",
 }
 

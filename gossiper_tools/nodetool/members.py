@@ -15,15 +15,10 @@ if TYPE_CHECKING:
 _STATE_LABELS: Final = {
     "NORMAL": ("N", "normal"),
     "shutdown": ("N", "normal"),
-    "hibernate": ("N", "normal"),
     "LEAVING": ("L", "leaving"),
-    "removing": ("L", "leaving"),
     "BOOT": ("J", "joining"),
-    "BOOT_REPLACE": ("J", "joining"),
     "MOVING": ("M", "moving"),
 }
-#: The statuses of stopped nodes. These are shown as down, regardless of the failure detector's verdict.
-_STOPPED_STATUSES: Final = frozenset({"shutdown", "hibernate", "removing"})
 #: The statuses of former members, which gossip remembers for a limited time.
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})
 #: The gossip key that every sharded node publishes from its first message on.
@@ -59,7 +54,7 @@ class Member:
     @property
     def liveness(self) -> tuple[str, str]:
         """The liveness as a letter and a word: up, down, suspect, or unknown for an unconfirmed endpoint."""
-        if self.status in _STOPPED_STATUSES:
+        if self.status == "shutdown":  # The announcement counts, whatever the failure detector reports.
             return "D", "down"
         return LIVENESS_LABELS.get(self.view.liveness, ("?", "unknown"))
 

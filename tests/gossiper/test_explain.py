@@ -386,9 +386,6 @@ def test_endpoints_that_never_replied_are_explained() -> None:
     del cluster.engines[B]
     cluster.run(30)
     assert explain_endpoint(cluster, B).reason is Reason.NEVER_ANSWERED
-    cluster.add(C, values={"STATUS": "hibernate,true"})
-    cluster.run(3)
-    assert explain_endpoint(cluster).reason is Reason.HIBERNATING
 
 
 def test_saved_and_unknown_endpoints_are_explained() -> None:

@@ -130,7 +130,6 @@ def test_removal_needs_an_order_while_tls_is_optional(authority: Authority, remo
 
     assert not verify(STATUS="NORMAL")  # A member without a certificate cannot sign.
     assert verify(STATUS=format_removed_status("victim", 0.0), **remover)
-    assert verify(STATUS="removing,victim", **remover)
 
 
 async def test_operator_removes_a_member_while_tls_is_optional(

@@ -387,7 +387,7 @@ class DigestExchange:
             requests = DigestColumns.empty()
             sender_slot = self._table.find_slot(syn.sender.endpoint)
             # It treats every endpoint in the reply as confirmed, so omit those that may be fabricated.
-            is_genuine = self._table.is_confirmed | self._table.has_dead_status
+            is_genuine = self._table.is_confirmed | self._table.is_gone
             states_to_send = [pair for pair in states_to_send if pair[0] == sender_slot or is_genuine[pair[0]]]
         states, partial_states, deferred_count = self._pack(states_to_send, syn.budget_bytes, syn.cursors)
         if syn.sender.generation == SHADOW_GENERATION:

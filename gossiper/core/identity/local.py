@@ -24,8 +24,8 @@ from typing import Final
 from gossiper.core.application_states import (
     KEY_SYNTAX,
     MANAGED_KEYS,
+    STOPPED_STATUSES,
     ApplicationState,
-    Status,
     can_transition,
     is_valid_key,
     parse_status,
@@ -63,10 +63,6 @@ PERSIST_RETRY_INTERVALS: Final = 5
 #: The minimum time between two new generations. It equals the generation step, so that no claim by a peer can push
 #: generations ahead of the clock.
 GENERATION_CHANGE_SECONDS_MIN: Final = float(GENERATION_STEP)
-#: The statuses in which a node can continue in a higher generation.
-_RESUMABLE_STATUSES: Final = frozenset(
-    {Status.NONE, Status.BOOT, Status.BOOT_REPLACE, Status.NORMAL, Status.LEAVING, Status.HIBERNATE}
-)
 
 
 class LocalEndpoint:
@@ -169,7 +165,7 @@ class LocalEndpoint:
         return [PersistGeneration(self._pending_generation)]
 
     def _can_resume(self) -> bool:
-        return not self.stopped and self.status in _RESUMABLE_STATUSES
+        return not self.stopped and self.status not in STOPPED_STATUSES
 
     def _request_new_generation(self, seen_generation: int, reason: str) -> list[Effect]:
         self._pending_generation = seen_generation + GENERATION_STEP

@@ -96,7 +96,7 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
         )
     table = state.table
     stall_seconds = STALL_INTERVALS * int(table.interval_ms[slot]) / 1000
-    is_convicted = table.convicted_at[slot] > NEVER and not (table.is_stopped[slot] or table.has_dead_status[slot])
+    is_convicted = table.convicted_at[slot] > NEVER and not table.is_stopped[slot]
     running_after = max(table.convicted_at[slot] + table.interval_ms[slot] / 1000, state.now.monotonic - stall_seconds)
     if is_convicted and max(table.generated_at[slot], table.replied_at[slot]) > running_after:
         raise LifecycleError(

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from gossiper.core.application_states import (
-    DEAD_STATUSES,
     GONE_STATUSES,
     JOINED_STATUSES,
     PROOF_KEYS,
@@ -629,7 +628,7 @@ class ShadowRound:
             running_peers={
                 endpoint: endpoint in self._clock_offsets
                 for endpoint, peer in sorted(self._peers.items())
-                if endpoint != config.endpoint and peer.status not in STOPPED_STATUSES | DEAD_STATUSES
+                if endpoint != config.endpoint and peer.status not in STOPPED_STATUSES
             },
             clock_ahead_seconds=self._clock_ahead_seconds(),
             clock_warning=self._format_clock_warning(),

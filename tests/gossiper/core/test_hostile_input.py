@@ -88,7 +88,7 @@ FORGERIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
     ),
     "not serving": lambda cluster, victim: forge_current_state(cluster, victim, {"HEALTH": "not_serving,ill"}, gap=1),
     "no status": lambda cluster, victim: make_state(
-        victim, cluster.engines[victim].generation, 2, {"STATUS": "hibernate,true"}, version=20
+        victim, cluster.engines[victim].generation, 2, {"STATUS": "shutdown,true"}, version=20
     ),
     "removed": forge_removal,
     "future generation": forge_future_generation,

@@ -6,7 +6,6 @@ import pytest
 from engine_cluster import WALL, Cluster, make_converged_cluster
 
 from gossiper.core.application_states import (
-    DEAD_STATUSES,
     GONE_EXPIRE_SECONDS,
     INITIAL_STATUSES,
     REPLACES_BYTES_MAX,
@@ -60,11 +59,10 @@ def test_transition_table_is_complete() -> None:
     assert set(TRANSITIONS) == set(Status)
     assert all(successors <= set(Status) for successors in TRANSITIONS.values())
     assert set(Status) >= INITIAL_STATUSES
-    for status in STOPPED_STATUSES - {Status.REMOVING}:
+    for status in STOPPED_STATUSES:
         assert not TRANSITIONS[status], f"{status} should be a final status"
     assert not can_transition("nonsense", "NORMAL")
     assert set(LIVENESS_TRANSITIONS) == {"unknown", "alive", "suspect", "down"}
-    assert Status.HIBERNATE in DEAD_STATUSES - STOPPED_STATUSES
 
 
 @pytest.mark.parametrize("new_status", [status.value for status in Status])

@@ -44,7 +44,7 @@ from gossiper.core.versions import Now, version_of
 
 DAY = 86_400
 LEFT = f"LEFT,{START.wall_ms + 50_000}"
-SHUTDOWN, HIBERNATE = "shutdown,true", "hibernate,true"
+SHUTDOWN = "shutdown,true"
 HEARTBEAT_MAX = HEARTBEAT + 2 * DAY
 
 
@@ -160,9 +160,8 @@ def test_a_change_event_lists_the_changed_keys_with_status_first(node: StateDriv
     assert node.state.drain_events() == []
 
 
-@pytest.mark.parametrize("joining", ["BOOT", f"BOOT_REPLACE,{C}"])
-def test_joining_nodes_are_applied_last_and_older_generations_first(node: StateDriver, joining: str) -> None:
-    deltas = [build_delta(A, {"STATUS": joining}, generation=GENERATION - 4), build_delta(B)]
+def test_joining_nodes_are_applied_last_and_older_generations_first(node: StateDriver) -> None:
+    deltas = [build_delta(A, {"STATUS": "BOOT"}, generation=GENERATION - 4), build_delta(B)]
     assert node.state.apply([*deltas, build_delta(C, generation=GENERATION - 2)], B) == 3
     assert node.state.drain_events() == [EndpointJoined(endpoint, node.view(endpoint)) for endpoint in (C, B, A)]
 
@@ -563,7 +562,7 @@ def test_a_restart_discards_the_previous_generation(node: StateDriver, old_id: s
 
 
 @pytest.mark.parametrize("generation", [GENERATION, GENERATION + 1])
-@pytest.mark.parametrize("status", [SHUTDOWN, HIBERNATE, LEFT, f"removed,id,{START.wall_ms + 1}"])
+@pytest.mark.parametrize("status", [SHUTDOWN, LEFT, f"removed,id,{START.wall_ms + 1}"])
 def test_a_terminal_status_marks_a_member_down(node: StateDriver, status: str, generation: int) -> None:
     slot, name = node.add_member(), status.partition(",")[0]
     old = node.view()
@@ -676,7 +675,7 @@ def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
         ("NORMAL", True, 0, True),
         ("NORMAL", True, -1, False),
         ("NORMAL", False, 0, False),
-        (f"BOOT_REPLACE,{A}", True, 0, False),
+        ("BOOT", True, 0, False),
     ],
 )
 def test_a_member_replaces_only_a_down_node_up_to_the_named_generation(
@@ -804,10 +803,9 @@ def test_a_silent_non_member_is_forgotten_and_quarantined(
 def test_members_and_endpoints_that_are_not_down_are_kept(node: StateDriver) -> None:
     node.state.mark_dead(node.add_member(A), "convicted")
     node.apply(B)
-    node.apply(C, {"STATUS": HIBERNATE})
     node.advance(10 * DAY)
     node.state.remove_expired()
-    assert len(node.table) == 4
+    assert len(node.table) == 3
 
 
 @pytest.mark.parametrize(("heartbeat", "seconds"), [(HEARTBEAT, 1000), (HEARTBEAT - 50, 950)])

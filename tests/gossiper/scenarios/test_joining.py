@@ -133,18 +133,6 @@ async def test_node_becomes_member_when_application_sets_normal_status(cluster: 
 
 
 @cluster_of(2)
-async def test_hibernating_node_receives_state_and_is_considered_down(cluster: Members) -> None:
-    a, _ = cluster.nodes
-    listener = await cluster.start_node(initial_status="hibernate")
-    await cluster.wait_for_view(listener, "hibernate")
-    await a.publish({"n": "1"})
-    await cluster.wait_until(lambda: (view := listener.member(a.endpoint)) is not None and view.get("n") == "1")
-    await cluster.assert_view_stays(listener, "down")
-    listener.set_status("NORMAL")
-    await cluster.converged()
-
-
-@cluster_of(2)
 async def test_node_that_dies_while_joining_is_forgotten_and_can_retry(cluster: Members) -> None:
     a, _ = cluster.nodes
     joining_node = await cluster.start_node(initial_status="BOOT")
