@@ -1,11 +1,8 @@
 # Every target installs the Python packages that it needs in .venv. PYTHON=python3.14 chooses the interpreter.
 #
-# `make test` also installs system packages with apt-get, if it runs as root or sudo needs no password: PostgreSQL,
-# MariaDB, PgBouncer, Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd, where missing. It starts no service.
-# It puts kustomize and actionlint in build/ if micromamba or Go is present. TEST_NO_INSTALL=1 prevents all of this.
-# A test whose program is missing is skipped, or fails if TEST_NO_SKIPS=1, as in CI. See scripts/programs.py.
+# `make test` needs only Python. `make test-slow` also installs servers and a browser: see scripts/programs.py.
 .DEFAULT_GOAL := help
-.PHONY: help cluster demo docs test soak mutate bench check format generate setup setup-dev clean
+.PHONY: help cluster demo docs test test-slow soak mutate bench check format generate setup setup-dev clean
 MAKEFLAGS += --no-print-directory
 
 PYTHON_IN_VENV := .venv/bin/python
@@ -23,8 +20,15 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run all checks and tests (about 14 min). Installs missing servers and Chromium with apt-get if it can
-	@$(PYTHON_IN_VENV) -m scripts.check --tests -- $(ARGS)
+test: setup-dev  ## Run the static checks and the fast tests (at most 4 minutes on two cores)
+	@$(PYTHON_IN_VENV) -m scripts.check --tests fast -- $(ARGS)
+
+test-slow:  ## Run the other tests: database servers, browser, guides, wheel. May install system packages
+	@echo "make test-slow installs missing system packages with apt-get, if it runs as root or sudo needs no password:"
+	@echo "PostgreSQL, MariaDB, PgBouncer, Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
+	@echo "It starts no service. With TEST_NO_INSTALL=1, it installs none of them and skips the tests that need them."
+	@sh scripts/setup.sh dev
+	@$(PYTHON_IN_VENV) -m scripts.check --tests slow -- $(ARGS)
 
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
 	@$(PYTHON_IN_VENV) -m scripts.soak $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
@@ -35,7 +39,7 @@ mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monito
 bench: setup-dev  ## Run the benchmarks (1 hour): ARGS="exchange repair" selects some, ARGS=--write updates the docs
 	@$(PYTHON_IN_VENV) -m benchmarks $(ARGS)
 
-check: setup-dev  ## Run the fast checks only: lint, types, import contracts, generated code
+check: setup-dev  ## Run the static checks only: lint, types, import contracts, generated code
 	@$(PYTHON_IN_VENV) -m scripts.check
 
 format: setup-dev  ## Format the code and apply the linter's safe fixes

@@ -1,25 +1,27 @@
-"""Runs the project's checks for ``make test`` and ``make check``.
+"""Runs the project's checks for ``make check``, ``make test`` and ``make test-slow``.
 
-Usage: ``python -m scripts.check [--tests] [-- PYTEST ARGUMENT ...]``. Every static check runs even if an earlier one
-fails, so that all errors are reported together. The tests run only if all static checks pass, and the last line of
-output is then pytest's summary.
+Usage: ``python -m scripts.check [--tests fast|slow] [-- PYTEST ARGUMENT ...]``. Without ``--tests``, only the static
+checks run. The fast tests run concurrently with them, and the slow tests run without them. Every check runs even if
+another one fails, so that all errors are reported together.
 """
 
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scripts.programs import install_programs
 
 ROOT = Path(__file__).resolve().parent.parent
-WORKERS = 4
-"""The number of test processes. It is twice the cores of the smallest CI machine, because many tests wait."""
+PARALLEL_OPTIONS = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder")
+"""Twice as many workers as the smallest CI machine has cores, because many tests wait. Each file runs on one worker,
+so that expensive fixtures (the wheel, a cluster) are set up only once."""
 MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 - the tests create private directories in it
 """A file system in memory. The tests call fsync thousands of times, but none depends on data reaching a disk."""
 MEMORY_FREE_BYTES_MIN = 4 * 2**30
@@ -38,18 +40,18 @@ def list_static_checks() -> list[tuple[str, list[str]]]:
     ]
 
 
-def run_static_checks() -> list[str]:
-    """Run the static checks in order, print the output of those that fail, and return their titles."""
-    failed_titles = []
+def run_static_checks() -> bool:
+    """Run the static checks in order, print the output of those that fail, and return True if all of them pass."""
+    has_passed = True
     for title, command in list_static_checks():
         started_at = time.monotonic()
         result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
         verdict = "ok" if result.returncode == 0 else "FAILED"
         print(f"{title:<17} {verdict:<6} {time.monotonic() - started_at:5.1f} s", flush=True)
         if result.returncode != 0:
-            failed_titles.append(title)
+            has_passed = False
             print(result.stdout + result.stderr, flush=True)
-    return failed_titles
+    return has_passed
 
 
 def has_memory_directory() -> bool:
@@ -70,43 +72,51 @@ def build_test_environment() -> dict[str, str]:
     return environment
 
 
-def start_compiling_tests() -> subprocess.Popen[bytes]:
-    """Collect the tests in the background to cache their bytecode, which every worker would otherwise compile."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:benchmark"]
-    environment = build_test_environment()
-    return subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-
-def run_tests(arguments: list[str]) -> int:
-    """Run pytest and return its exit status."""
+def start_tests(marker: str, arguments: list[str], *, stdout: int | None = None) -> subprocess.Popen[bytes]:
+    """Start pytest on the tests that the expression ``marker`` selects."""
     # pytest-benchmark is disabled because it warns when tests run in parallel, and warnings are errors here.
-    # Each file runs on one worker, so that expensive fixtures (the wheel, a cluster) are set up only once.
-    # Files start in the order that tests/conftest.py defines, instead of the largest first.
-    parallel_options = ["-n", str(WORKERS), "--dist", "loadfile", "--no-loadscope-reorder"]
-    command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", *parallel_options]
+    command = [sys.executable, "-m", "pytest", "-p", "no:benchmark", "-m", marker]
     environment = build_test_environment()
     if has_memory_directory():
         environment.setdefault("TMPDIR", MEMORY_DIRECTORY)
         command += ["-o", "tmp_path_retention_policy=failed"]
-    return subprocess.run([*command, *arguments], cwd=ROOT, check=False, env=environment).returncode
+    return subprocess.Popen([*command, *arguments], bufsize=0, cwd=ROOT, env=environment, stdout=stdout)
+
+
+def run_fast_tests_and_static_checks(arguments: list[str]) -> int:
+    """Run both concurrently, and return 0 only if both pass."""
+    os.environ["TEST_NO_SKIPS"] = "1"
+    options = [*PARALLEL_OPTIONS, *(["--color=yes"] if sys.stdout.isatty() else []), *arguments]
+    with ThreadPoolExecutor(1) as executor:
+        static_checks = executor.submit(run_static_checks)
+        if not arguments:
+            # This caches the bytecode of the tests, which every worker would otherwise compile.
+            start_tests("not slow", ["--collect-only", "-qq"], stdout=subprocess.DEVNULL).wait()
+        with start_tests("not slow", options, stdout=subprocess.PIPE) as tests:
+            # The output of pytest waits in the pipe, so that it does not mix with that of the static checks.
+            have_static_checks_passed = static_checks.result()
+            assert tests.stdout is not None  # noqa: S101 - narrows the type
+            while output := tests.stdout.read(io.DEFAULT_BUFFER_SIZE):
+                sys.stdout.buffer.write(output)
+                sys.stdout.buffer.flush()
+    if not have_static_checks_passed:
+        print("a static check failed: see the start of the output", file=sys.stderr)
+        return 1
+    return tests.returncode
 
 
 def main() -> int:
     """Run the checks, and return 0 only if all of them passed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tests", action="store_true", help="also run the tests")
+    parser.add_argument("--tests", choices=["fast", "slow"], help="the tests to run")
     parser.add_argument("arguments", nargs="*", help="arguments to pass to pytest")
     options = parser.parse_args()
-    # The static checks use one core. A selection of tests is too small to need the second.
-    with start_compiling_tests() if options.tests and not options.arguments else nullcontext():
-        failed_titles = run_static_checks()
-    if failed_titles:
-        print(f"failed: {', '.join(failed_titles)}", file=sys.stderr)
-        return 1
-    if not options.tests:
-        return 0
-    install_programs()
-    return run_tests(options.arguments)
+    if options.tests == "fast":
+        return run_fast_tests_and_static_checks(options.arguments)
+    if options.tests == "slow":
+        install_programs()
+        return start_tests("slow", [*PARALLEL_OPTIONS, *options.arguments]).wait()
+    return 0 if run_static_checks() else 1
 
 
 if __name__ == "__main__":

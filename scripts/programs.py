@@ -1,4 +1,4 @@
-"""Installs the programs that the tests need besides Python packages. ``make test`` calls it before it runs pytest.
+"""Installs the programs that the slow tests need besides Python packages, for ``make test-slow``.
 
 Servers and the browser are installed system-wide with apt-get, which requires root or sudo without a password. No
 package is removed, and the new services are neither started nor enabled. kustomize and actionlint, which Debian lacks,

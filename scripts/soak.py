@@ -45,11 +45,10 @@ def main() -> int:
         if any(name in path.read_text() for name in ("hypothesis", "_for_soak("))
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
-    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-m", "not process", "-p", "no:benchmark"]
+    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
     reduced_count = str(max(1, options.seeds // SEEDS_PER_STORE))
     commands = [
         [*pytest, *property_test_files],
-        [*pytest, "-m", "process", "tests/project/test_benchmarks.py"],  # The last -m option applies.
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
         [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
         [*simulation, "--count", str(options.seeds)],

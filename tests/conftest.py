@@ -2,7 +2,6 @@
 
 ``node_factory`` and ``cluster_factory`` start real ``kvstore serve`` processes, each costing about a second of CPU:
 
-    @pytest.mark.process
     def test_something(cluster_factory: ClusterFactory) -> None:
         one, two, three = cluster_factory(3)            # each node sees three live replicas
         with one.client() as client:
@@ -17,6 +16,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -57,27 +57,8 @@ logging.getLogger("asyncio").addFilter(_is_relevant)
 #: The number of new objects that triggers a garbage collection. The default is 700 or 2,000, depending on the version.
 GC_THRESHOLD: Final = 20_000
 
-#: The slowest test files and directories. They run first, because starting one last would keep a single worker busy
-#: while the others are idle.
-SLOW_PATHS: Final = (
-    "simulation",
-    "docs",
-    "project",
-    "gossiper_tools/kvstore/test_processes.py",
-    "gossiper_tools/kvstore/test_quorums.py",
-    "gossiper_tools/kvstore/test_page.py",
-    "gossiper_tools/nodetool/test_sharded.py",
-    "gossiper/test_web_browser.py",
-    "gossiper/test_cli.py",
-    "gossiper/scenarios",
-    "gossiper_tools/tablediff",
-    "antientropy/cluster",
-    "antientropy/repair/coordinator",
-    "antientropy/repair/test_free_tokens.py",
-    "security",
-    "peerkit/test_fuzz_listeners.py",
-    "gossiper/member",
-)
+#: The fixtures that start a database server or the browser. A test that uses one of them is slow.
+SLOW_FIXTURES: Final = ("postgresql", "mariadb", "chromium")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -94,12 +75,27 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Move the slowest files to the front, preserving the order of the tests within each file."""
-    prefixes = tuple(str(Path(__file__).parent / name) for name in SLOW_PATHS)
-    # False sorts before True, so a file that matches an earlier prefix comes first.
-    items.sort(key=lambda item: [not str(item.path).startswith(prefix) for prefix in prefixes])
+def _names_slow_fixture(parameter: object) -> bool:
+    if isinstance(parameter, tuple | list):
+        return any(map(_names_slow_fixture, parameter))
+    return isinstance(parameter, str) and parameter in SLOW_FIXTURES
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark a test as slow if it uses a slow fixture, or if a parameter such as ``kind`` names one."""
+    names = list(getattr(item, "fixturenames", ()))
+    if hasattr(item, "callspec"):
+        names += item.callspec.params.values()
+    if _names_slow_fixture(names):
+        item.add_marker(pytest.mark.slow)
+
+
+@pytest.fixture(autouse=True)
+def require_slow_marker(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a fast test that requested a slow fixture while it ran, because it would fail where only Python exists."""
+    yield
+    if _names_slow_fixture(request.fixturenames) and not request.node.get_closest_marker("slow"):
+        pytest.fail("this test uses a database server or the browser, so it needs @pytest.mark.slow")
 
 
 #: The timeout for a condition that should become true. Even slow machines need far less, so only failures reach it.
@@ -266,6 +262,15 @@ def mariadb() -> Iterator[SqlServer]:
     """Provide one MariaDB server per worker. Each test creates its own databases."""
     with running_mariadb() as server:
         yield server
+
+
+@pytest.fixture(scope="session")
+def chromium() -> str:
+    """Provide the path of the browser, for ``browser.open_in_browser``."""
+    path = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+    if path is None:
+        pytest.skip("Chromium is not installed")
+    return path
 
 
 @pytest.fixture

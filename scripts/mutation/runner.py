@@ -43,7 +43,7 @@ WALL_MARGIN_SECONDS: Final = 30.0
 #: The CPU limit for importing a mutant and collecting the tests.
 IMPORT_CPU_SECONDS_MAX: Final = 20.0
 _PYTEST_OPTIONS: Final = (
-    *("-q", "--assert=plain", "--timeout=0", "-m", "not process and not wheel"),
+    *("-q", "--assert=plain", "--timeout=0"),
     *("-pno:randomly", "-pno:xdist", "-pno:benchmark", "-pno:cacheprovider"),
 )
 

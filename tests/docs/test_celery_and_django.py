@@ -31,6 +31,8 @@ from sql_servers import find_program
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
+pytestmark = pytest.mark.slow
+
 PAGE = "celery-and-django.md"
 COMMANDS = "".join(find_code_blocks(PAGE, "sh")).splitlines()
 Eventually = Callable[..., None]

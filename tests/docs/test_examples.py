@@ -16,7 +16,7 @@ from example_programs import CLIENT, Programs, request_json
 
 from gossiper import GossipConfig, Gossiper
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.slow
 Eventually = Callable[..., None]
 
 

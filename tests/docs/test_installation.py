@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from page_runner import OpenPage
+
+pytestmark = pytest.mark.slow
 
 
 def test_verification_steps_print_the_documented_output(open_page: OpenPage) -> None:

@@ -21,6 +21,8 @@ from gossiper_tools.kvstore.config import load_config
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def run_in_background(command: str, log: Path) -> Iterator[subprocess.Popen[str]]:

@@ -20,6 +20,8 @@ from pages import assert_output_matches, find_code_blocks, find_example, parse_s
 from gossiper import Gossiper
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
+pytestmark = pytest.mark.slow
+
 PAGE = "leadership.md"
 
 

@@ -12,6 +12,8 @@ from pages import assert_output_matches, find_commands
 
 from gossiper.testing import MemoryCluster, run
 
+pytestmark = pytest.mark.slow
+
 PAGE = "metadata.md"
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from pages import find_code_blocks
 
+pytestmark = pytest.mark.slow
+
 PAGE = "metrics.md"
 
 

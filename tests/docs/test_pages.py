@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
-from browser import CHROMIUM, open_in_browser
+from browser import open_in_browser
 from pages import ROOT
 from playwright.sync_api import expect
 
@@ -57,7 +57,7 @@ def test_navigation_reaches_every_page() -> None:
 
 
 @pytest.mark.timeout(300)
-def test_site_builds_and_loads_no_external_resources() -> None:
+def test_site_builds_and_loads_no_external_resources(chromium: str) -> None:
     result = subprocess.run([sys.executable, "-m", "scripts.docs"], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     site = ROOT / "build" / "site"
@@ -68,9 +68,7 @@ def test_site_builds_and_loads_no_external_resources() -> None:
     assert "acceptable_pause_seconds" in (site / "reference" / "settings.html").read_text()
     reference = (docs.PAGES / "reference" / "gossiper.md").read_text()
     assert "\ndef publish(" in reference, "the blocking methods are generated from the asynchronous ones"
-    if CHROMIUM is None:
-        pytest.skip("Chromium is not installed")
-    with open_in_browser((site / "limits.html").as_uri()) as tab:
+    with open_in_browser(chromium, (site / "limits.html").as_uri()) as tab:
         tab.keyboard.press("Control+k")
         field = tab.get_by_placeholder("Search")
         field.press_sequentially("handshake")

@@ -24,6 +24,8 @@ from antientropy import (
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
+pytestmark = pytest.mark.slow
+
 PAGE = "repair.md"
 
 

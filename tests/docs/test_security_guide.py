@@ -24,6 +24,8 @@ from gossiper.cli.main import main as gossiper
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import parse_roles
 
+pytestmark = pytest.mark.slow
+
 PAGE = "security.md"
 
 

@@ -31,6 +31,8 @@ from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.identity import NODE
 
+pytestmark = pytest.mark.slow
+
 SOURCE = (EXAMPLES / "sharded_store.py").read_text()
 #: The number of rows that the guide's client writes here. A handoff takes a session for each partition that has rows.
 ROW_COUNT = 8

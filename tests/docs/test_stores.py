@@ -11,6 +11,8 @@ from unittest.mock import patch
 import pytest
 from pages import find_code_blocks
 
+pytestmark = pytest.mark.slow
+
 STORE, CONTRACT, PROGRAM = find_code_blocks("stores.md")
 MODULE = ModuleType("sqlite_store")
 exec(STORE, vars(MODULE))

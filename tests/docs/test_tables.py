@@ -15,6 +15,8 @@ from sql_servers import SqlServer, find_program, run_sql
 
 from gossiper_tools.tablediff import compare, repair_schema
 
+pytestmark = pytest.mark.slow
+
 MIGRATION = "mysql-to-postgresql.md"
 #: For each row of the guide's table of types, a MySQL literal and the PostgreSQL literal that must equal it.
 EQUAL_LITERALS = {

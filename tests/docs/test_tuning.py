@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from pages import assert_output_matches, find_code_blocks, parse_session
 
+pytestmark = pytest.mark.slow
+
 PAGE = "tuning.md"
 #: The source and the documented output of each program, by the command that runs it.
 PROGRAMS = {

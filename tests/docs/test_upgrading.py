@@ -10,6 +10,8 @@ import pytest
 from kv_nodes import InProcessNodes, create_client
 from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 
+pytestmark = pytest.mark.slow
+
 PAGE = "upgrading.md"
 SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
 

@@ -16,6 +16,8 @@ from pages import assert_output_matches, find_commands, find_files, find_session
 
 from gossiper import Gossiper
 
+pytestmark = pytest.mark.slow
+
 PAGE = "in-a-web-service.md"
 OUTPUTS = dict(find_sessions(PAGE))
 

@@ -8,19 +8,17 @@ from contextlib import closing
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
-from browser import needs_chromium, open_in_browser
+from browser import open_in_browser
 from playwright.sync_api import Page, expect
 
 from gossiper.testing import BlockingCluster
 from gossiper.web import WebPage
 from peerkit.http import WebListener
 
-pytestmark = [pytest.mark.process, needs_chromium]
-
 
 @pytest.fixture(scope="module")
-def browser_tab() -> Iterator[Page]:
-    with open_in_browser("about:blank") as page:
+def browser_tab(chromium: str) -> Iterator[Page]:
+    with open_in_browser(chromium, "about:blank") as page:
         yield page
 
 

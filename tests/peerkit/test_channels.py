@@ -62,6 +62,7 @@ async def test_host_name_is_bound_on_all_of_its_local_addresses(bind: Listen, mo
         await bind("elsewhere:7000")
 
 
+@pytest.mark.slow
 async def test_ipv6_address_can_be_bound(bind: Listen) -> None:
     try:
         assert (await bind("[::1]:0")).startswith("[::1]:")

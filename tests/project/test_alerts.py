@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+pytestmark = pytest.mark.slow
+
 RULES_PATH = Path(__file__).resolve().parents[2] / "docs" / "monitoring" / "alerts.yml"
 #: One sample a minute for two hours, which is longer than any rule waits.
 ZERO, ONE, RISING = "0x120", "1x120", "0+1x120"

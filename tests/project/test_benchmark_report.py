@@ -12,6 +12,8 @@ from benchmarks import __main__ as runner
 from benchmarks import report
 from benchmarks.common import Json
 
+pytestmark = pytest.mark.slow
+
 
 def test_stored_results_can_be_rendered(tmp_path: Path) -> None:
     results = json.loads(report.RESULTS.read_text())

@@ -1,4 +1,4 @@
-"""Runs the benchmarks at a tiny size and checks their results. The slow ones run in ``make soak``."""
+"""Runs the benchmarks at a tiny size and checks their results."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from effort import add_for_soak, only_in_soak
 
 from benchmarks import detection, micro, process_cluster, processes, spread
 from benchmarks.common import ROOT, print_result, read_cpu_seconds
 from benchmarks.peers import __main__ as peers
 from gossiper.testing import run as run_virtual
+
+pytestmark = pytest.mark.slow
 
 
 def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
@@ -37,14 +38,12 @@ def test_compact_exchange_is_smaller_than_plain() -> None:
     assert compact["microseconds"] > 0
 
 
-@only_in_soak
 def test_tls_and_signature_overhead_is_small() -> None:
     result = run_benchmark("tls", "--turns", "1")
     assert 0 < result["ratio"]["bytes"] < 60
     assert result["state"]["bytes"] < 1000
 
 
-@only_in_soak
 @pytest.mark.parametrize(("name", "case"), [("failure_detector", "report_half"), ("tree", "build_tree")])
 def test_microbenchmarks_report_cpu_time(name: str, case: str) -> None:
     (result,) = run_benchmark(name, "-k", case)["cases"]
@@ -67,21 +66,18 @@ def test_repair_streams_only_differing_rows() -> None:
     assert result["write_latency"]["disk"]["repair"]["writes"] > 0
 
 
-@only_in_soak
 def test_file_growth_is_measured_for_every_role() -> None:
     cases = run_benchmark("file_growth", "--rows", "500", "--bytes-per-second", "1000000")["cases"]
     assert [case["state"] for case in cases] == ["COMPLETED"] * 3
     assert all(case["file_mb"] > 0 for case in cases)
 
 
-@only_in_soak
 def test_equal_shards_are_repaired_without_reading_rows() -> None:
     *equal_cases, unequal = run_benchmark("sharded_repair", "--rows", "500")["cases"]
     assert [(case["rows_read"], case["round_trips_per_peer"]) for case in equal_cases] == [(0, 2)] * 2
     assert unequal["rows_read"] > 0
 
 
-@only_in_soak
 def test_seventh_node_receives_little_more_than_it_owns() -> None:
     (case,) = run_benchmark("sharded_join", "--rows", "50", "--racks", "3", "--sets", "5")["cases"]
     assert 1 <= case["ratio"] <= 1.2
@@ -92,7 +88,6 @@ def test_no_node_owns_much_more_than_its_share() -> None:
     assert [1 <= case["highest_max"] <= 1.3 for case in cases] == [True, True]
 
 
-@only_in_soak
 @pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_empty_shard_replica_is_filled_and_restarted() -> None:
@@ -100,7 +95,6 @@ def test_empty_shard_replica_is_filled_and_restarted() -> None:
     assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"]) > 0
 
 
-@only_in_soak
 @pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
     result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--cases", "3", "--without-peers")
@@ -108,7 +102,6 @@ def test_tables_are_compared_and_repaired() -> None:
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 
-@only_in_soak
 @pytest.mark.process
 def test_node_bootstraps_after_losing_its_rows() -> None:
     result = run_benchmark("refill", "--rows", "2000", "--turns", "1")
@@ -150,7 +143,7 @@ def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("tls", [False, *add_for_soak(True)])
+@pytest.mark.parametrize("tls", [False, True])
 def test_real_processes_distinguish_failed_from_blocked_members(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, tls: bool
 ) -> None:

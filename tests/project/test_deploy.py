@@ -24,6 +24,8 @@ from gossiper.web import WebPage
 from gossiper_tools.kvstore import KvStoreConfig, cli
 from gossiper_tools.nodetool.main import main as nodetool
 
+pytestmark = pytest.mark.slow
+
 DEPLOY = ROOT / "deploy"
 MANIFESTS: dict[str, Any] = {
     manifest["kind"]: manifest for manifest in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())

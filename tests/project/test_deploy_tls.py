@@ -14,6 +14,8 @@ import pytest
 import yaml
 from kubernetes_pods import CERTIFICATES, DEPLOY, MANIFESTS, NAMESPACE
 
+pytestmark = pytest.mark.slow
+
 ISOLATE = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--kill-child"]
 
 

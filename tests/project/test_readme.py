@@ -19,6 +19,8 @@ from example_programs import Programs
 from page_runner import OpenPage, wait_for_output
 from pages import ROOT, assert_output_matches, find_files, find_sessions
 
+pytestmark = pytest.mark.slow
+
 #: The path is relative to docs/, which has a README.md of its own.
 README_PATH = "../README.md"
 Eventually = Callable[..., None]

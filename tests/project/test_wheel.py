@@ -38,7 +38,7 @@ PACKAGES = ("gossiper", "antientropy", "gossiper_tools", "peerkit")
 #: OpenTelemetry needs a newer protobuf than our floor, so the extra "tracing" has an environment of its own.
 EXTRAS = tuple(name for name in PROJECT["optional-dependencies"] if name != "tracing")
 
-pytestmark = [pytest.mark.wheel, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @dataclass(frozen=True)

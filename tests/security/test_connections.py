@@ -331,6 +331,7 @@ async def test_host_name_is_served_by_its_first_acceptable_address(
     assert (len(good.requests), len(bad.requests)) == (1, 0)
 
 
+@pytest.mark.slow
 async def test_server_is_verified_at_an_ipv6_address(world: World) -> None:
     try:
         peer = await world.serve(world.issue(hosts=["::1"]), "[::1]:0")

@@ -59,6 +59,7 @@ async def assert_rejected(capsys: pytest.CaptureFixture[str], keyword: str) -> N
         await listen(new_server(calls_max=1), str(PORT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["directory", "socket"])
 async def test_socket_of_another_user_is_rejected(
     impostor: socket.socket, capsys: pytest.CaptureFixture[str], part: str
@@ -71,6 +72,7 @@ async def test_socket_of_another_user_is_rejected(
     await assert_rejected(capsys, f"uid {OTHER_UID}")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="SO_PEERCRED exists only on Linux")
 async def test_socket_on_which_another_user_listens_is_rejected(
     impostor: socket.socket, capsys: pytest.CaptureFixture[str]
@@ -99,6 +101,7 @@ async def test_socket_that_other_users_can_write_is_rejected(
     await assert_rejected(capsys, f"mode {mode:o}")
 
 
+@pytest.mark.slow
 async def test_root_administers_the_node_of_a_service_user_only_as_that_user(
     temporary_directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

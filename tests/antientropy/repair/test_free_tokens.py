@@ -12,7 +12,6 @@ from itertools import groupby
 from typing import Any
 
 import pytest
-from effort import add_for_soak
 from pages import find_example
 from repair_cluster import memory_cluster, run_repair
 from token_ring import TokenRing, compute_ring, find_range, make_keys, token_ring
@@ -96,9 +95,7 @@ async def test_takeover_survives_an_incomplete_repair_and_a_restart(has_purged: 
         assert ring.audit() == {}
 
 
-@pytest.mark.parametrize(
-    ("node_count", "joining", "leaving"), [(6, 1, 0), (3, 3, 3), *add_for_soak((3, 3, 0), (5, 0, 2))]
-)
+@pytest.mark.parametrize(("node_count", "joining", "leaving"), [(6, 1, 0), (3, 3, 3), (3, 3, 0), (5, 0, 2)])
 async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joining: int, leaving: int) -> None:
     async with token_ring(node_count, 4) as ring:
         await write_delete_and_purge(ring)

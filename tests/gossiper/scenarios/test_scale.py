@@ -7,7 +7,6 @@ from collections import Counter
 from random import Random
 
 import pytest
-from effort import add_for_soak
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
@@ -111,7 +110,7 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
 
 @pytest.mark.parametrize(
     ("minority_size", "direction"),
-    [(1, "in"), (4, "out"), (4, "both"), *add_for_soak((1, "out"), (1, "both"), (4, "in"))],
+    [(1, "in"), (4, "out"), (4, "both"), (1, "out"), (1, "both"), (4, "in")],
 )
 @cluster_of(0, data_dir=None)
 async def test_convictions_from_across_a_partition_do_not_take_effect(

@@ -25,6 +25,7 @@ pytest_plugins = ["gossiper.testing.plugin"]
 ASYNCIO_AUTO_OPTIONS = ["-o", "asyncio_mode=auto", "-o", "asyncio_default_fixture_loop_scope=function"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "plugins"), [(0, ASYNCIO_AUTO_OPTIONS), (1, ["-p", "no:asyncio"])], ids=["auto", "without"]
 )

@@ -42,6 +42,7 @@ def fetch(url: str) -> str:
         return str(response.read().decode())
 
 
+@pytest.mark.slow
 async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Path) -> None:
     panels = list(find_expressions(json.loads((MONITORING_DIRECTORY / "dashboard.json").read_text())))
     groups = yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())["groups"]

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from browser import needs_chromium, open_in_browser
+from browser import open_in_browser
 from playwright.sync_api import expect
 
 
@@ -29,10 +29,9 @@ def local_cluster() -> Iterator[str]:
 
 
 @pytest.mark.process
-@needs_chromium
 @pytest.mark.timeout(240)
-def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader() -> None:
-    with local_cluster() as address, open_in_browser(address, viewport={"width": 390, "height": 844}) as page:
+def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) -> None:
+    with local_cluster() as address, open_in_browser(chromium, address, viewport={"width": 390, "height": 844}) as page:
         counts = page.get_by_role("status")
 
         def press(action: str, node: str, expected_status: str) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import grpc.aio
 import pytest
 import yaml
-from browser import needs_chromium, open_in_browser
+from browser import open_in_browser
 from certificates import Authority
 from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
@@ -280,13 +280,12 @@ async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Pa
 
 
 @pytest.mark.process
-@needs_chromium
-async def test_page_shows_partitions_and_follows_a_handoff(cluster: Cluster) -> None:
+async def test_page_shows_partitions_and_follows_a_handoff(chromium: str, cluster: Cluster) -> None:
     (node,) = await cluster.start(1, 1)
     loop = asyncio.get_running_loop()
 
     def watch() -> None:
-        with open_in_browser(f"http://{node.web_address}", viewport={"width": 390, "height": 844}) as page:
+        with open_in_browser(chromium, f"http://{node.web_address}", viewport={"width": 390, "height": 844}) as page:
             expect(page.locator("#holders .detail")).to_have_text(["owns 256 (100%)"])
             other = asyncio.run_coroutine_threadsafe(cluster.add(1), loop).result()
             expect(page.locator("#holders .detail")).to_have_text([re.compile(r"^owns \d+ \(\d+%\)$")] * 2)

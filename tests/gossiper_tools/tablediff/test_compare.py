@@ -37,6 +37,7 @@ def open_pair(connections: DatabasePair) -> comparison.TablePair:
     return TableRequest("t", ("t", "t"), ColumnOptions()).open(connections, None)
 
 
+@pytest.mark.slow
 def test_identical_rows_without_a_key_do_not_cancel_out(new_database: NewDatabase) -> None:
     # Both tables have the same row count and the same XOR of row hashes.
     first = new_database("postgresql", "create table t (a int, b int)", "insert into t values (1, 1), (1, 1)")
@@ -45,6 +46,7 @@ def test_identical_rows_without_a_key_do_not_cancel_out(new_database: NewDatabas
     assert (result.key, result.only_first, result.only_second) == ((), 2, 2)
 
 
+@pytest.mark.slow
 def test_shifted_column_boundaries_are_detected(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, a varchar(9), b varchar(9))"
     for kind in ("postgresql", "mariadb", "sqlite"):
@@ -53,6 +55,7 @@ def test_shifted_column_boundaries_are_detected(new_database: NewDatabase) -> No
         assert compare(first, second, table="t", lag_seconds=0).changed == 2
 
 
+@pytest.mark.slow
 def test_changes_that_cancel_out_in_a_linear_checksum_are_detected(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, state varchar(9))"
     rows = "insert into t values (10, 'paid'), (11, 'paid'), (12, 'paid')"
@@ -61,6 +64,7 @@ def test_changes_that_cancel_out_in_a_linear_checksum_are_detected(new_database:
     assert compare(first, second, table="t", lag_seconds=0).changed == 2
 
 
+@pytest.mark.slow
 def test_case_insensitive_collation_does_not_hide_differences(new_database: NewDatabase) -> None:
     collation = "create collation nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
     table = "create table t (name text collate nocase primary key, n text collate nocase)"
@@ -111,6 +115,7 @@ def test_row_level_security_is_an_error(postgresql: SqlServer) -> None:
         compare(url, url.replace("postgres@", f"{clerk}@"), table="t")
 
 
+@pytest.mark.slow
 def test_table_is_compared_with_the_rows_of_its_child_tables(new_database: NewDatabase) -> None:
     a, b = (new_database("postgresql", *NUMBERS_TABLE, "create table child () inherits (t)") for _ in range(2))
     run_sql(a, "insert into child values (1001, 0)")
@@ -122,6 +127,7 @@ def test_table_is_compared_with_the_rows_of_its_child_tables(new_database: NewDa
         compare(a, b, table="t", key=["id"])
 
 
+@pytest.mark.slow
 def test_partitioned_table_is_compared_and_repaired_against_a_plain_table(new_database: NewDatabase) -> None:
     parts = (f"create table t{n} partition of t for values from ({300 * n}) to ({300 * n + 300})" for n in range(4))
     table = "create table t (id int primary key, n int) partition by range (id)"
@@ -159,6 +165,7 @@ def test_row_too_long_to_hash_is_an_error(mariadb: SqlServer) -> None:
         run_sql(url, f"set global max_allowed_packet = {packet}")
 
 
+@pytest.mark.slow
 def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS_TABLE)
     second = new_database(
@@ -171,6 +178,7 @@ def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) ->
     assert compare(first, second, table="t", columns=["id"]).equal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("type_", ["smallint", "int", "bigint"])
 def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: str) -> None:
     fill = "insert into t select g from generate_series(1, 20000) g"
@@ -199,6 +207,7 @@ def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDa
             assert np.array_equal(astuple(iblt), astuple(expected))
 
 
+@pytest.mark.slow
 def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 0 where id in (1, 2, 3)")
     second = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 5 where id = 3")
@@ -211,6 +220,7 @@ def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDataba
         assert confirmed.changed.tolist() == [2, 3]
 
 
+@pytest.mark.slow
 def test_concurrent_writes_cause_no_false_differences(new_database: NewDatabase) -> None:
     """A table compares equal to itself while another thread keeps updating it."""
     url = new_database("postgresql", *NUMBERS_TABLE)
@@ -253,6 +263,7 @@ def test_interrupted_reads_are_split_in_half(new_database: NewDatabase, monkeypa
     assert len(set(scanned_ranges)) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["int", "text"])
 def test_long_row_listing_is_paginated(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     monkeypatch.setattr(comparison, "ROWS_PER_LISTING", 40)
@@ -327,6 +338,7 @@ def test_hot_standby_and_select_privilege_are_sufficient(postgresql: SqlServer) 
         assert result.second_count == 1000
 
 
+@pytest.mark.slow
 async def test_long_scan_does_not_block_ddl(new_database: NewDatabase) -> None:
     url = new_database("postgresql", *NUMBERS_TABLE)
     task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))
@@ -339,6 +351,7 @@ async def test_long_scan_does_not_block_ddl(new_database: NewDatabase) -> None:
         await task
 
 
+@pytest.mark.slow
 async def test_cancelling_a_comparison_cancels_its_queries(new_database: NewDatabase) -> None:
     url = new_database("postgresql", *NUMBERS_TABLE)
     task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))

@@ -31,6 +31,7 @@ def test_names_match_by_case_only_where_that_is_unambiguous() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_renamed_tables_and_columns_are_repaired(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     a = new_database(
         "mariadb",
@@ -52,6 +53,7 @@ def test_renamed_tables_and_columns_are_repaired(new_database: NewDatabase, caps
     assert "secrte" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_ambiguous_name_is_an_error(new_database: NewDatabase) -> None:
     url = new_database("postgresql", 'create table "Ab" (n int)', 'create table "aB" (n int)')
     with pytest.raises(TableRejectedError, match="ambiguous"):
@@ -132,6 +134,7 @@ def test_schema_with_a_cycle_is_repaired_in_one_run(new_database: NewDatabase, k
     assert run_sql(b, "select * from store, staff, audit") == [(1,) * 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clause", ["", "deferrable"])
 def test_cycle_is_repaired_by_a_user_who_cannot_suspend_foreign_keys(new_database: NewDatabase, clause: str) -> None:
     a, b = _create_cycle(new_database, "postgresql", clause)
@@ -191,6 +194,7 @@ def test_table_is_not_repaired_from_two_sources(new_database: NewDatabase) -> No
     assert run_sql(b, "select * from t") == [(1,)]
 
 
+@pytest.mark.slow
 def test_column_that_is_added_during_a_repair_is_noticed(
     new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:

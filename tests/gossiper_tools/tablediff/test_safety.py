@@ -90,6 +90,7 @@ def test_value_that_cannot_arrive_exactly_leaves_its_row_untouched(
     assert run_sql(b, "select * from t order by id") == [(0, None), (2, None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("type_", "value", "target_type", "existing", "expected"),
     [
@@ -110,6 +111,7 @@ def test_value_is_written_in_the_form_that_its_column_has(
     assert run_sql(b, "select v from t") == [(expected,)]
 
 
+@pytest.mark.slow
 def test_column_in_an_unknown_form_is_not_overwritten(new_database: NewDatabase) -> None:
     a, b = create_table(new_database, P, "timestamp", "now()"), create_table(new_database, S, "datetime", "1767225600")
     with pytest.raises(TableRejectedError, match=r"column v .*1767225600"):
@@ -147,6 +149,7 @@ def test_databases_with_different_encodings_are_compared_by_characters(postgresq
     assert (result.updated, [row.key for row in result.unrepaired_rows]) == (0, [{"id": "3"}])
 
 
+@pytest.mark.slow
 def test_text_without_a_unicode_form_is_not_taken_for_question_marks(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, v varchar(9) character set cp1250)"
     a, b = (
@@ -189,6 +192,7 @@ def test_full_text_index_is_maintained_and_other_triggers_are_named(new_database
         apply_repair(a, b)
 
 
+@pytest.mark.slow
 def test_row_that_a_permitted_trigger_alters_is_rolled_back(new_database: NewDatabase) -> None:
     a, b = create_table(new_database, M, "int", "1", "2"), create_table(new_database, M, "int")
     run_sql(b, "create trigger cap before insert on t for each row set new.v = least(new.v, 1)")
@@ -249,6 +253,7 @@ def test_mysql_replica_is_not_written(new_database: NewDatabase, mariadb: SqlSer
         run_sql(a, "reset replica all")
 
 
+@pytest.mark.slow
 def test_hidden_foreign_key_is_neither_broken_nor_cascaded(new_database: NewDatabase) -> None:
     a, b = create_table(new_database, M, "int", "1"), create_table(new_database, M, "int", "0", "0")
     run_sql(
@@ -261,12 +266,14 @@ def test_hidden_foreign_key_is_neither_broken_nor_cascaded(new_database: NewData
     assert run_sql(b, "select * from c") == [(1,)]
 
 
+@pytest.mark.slow
 def test_hidden_triggers_are_not_assumed_absent(new_database: NewDatabase) -> None:
     a, b = create_table(new_database, M, "int", "1"), create_table(new_database, M, "int")
     with pytest.raises(TableRejectedError, match="grant trigger"):
         apply_repair(a, create_mysql_user(b, "select, insert on *"))
 
 
+@pytest.mark.slow
 def test_hidden_columns_and_tables_are_named(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     url = new_database(
         M, "create table t (id int primary key, salary int)", "create table u (id int)", "create table hidden (id int)"
@@ -280,6 +287,7 @@ def test_hidden_columns_and_tables_are_named(new_database: NewDatabase, capsys: 
     assert compare(as_user, as_user, table="t", columns=["id"]).equal
 
 
+@pytest.mark.slow
 def test_reader_can_compare_and_preview_a_whole_database(new_database: NewDatabase) -> None:
     a, b = create_table(new_database, M, "int", "1"), create_table(new_database, M, "int")
     as_reader = create_mysql_user(b, "select, trigger on *")
@@ -287,6 +295,7 @@ def test_reader_can_compare_and_preview_a_whole_database(new_database: NewDataba
     assert apply_repair(a, as_reader, apply=False).inserted == 1
 
 
+@pytest.mark.slow
 def test_lock_wait_on_another_table_does_not_interrupt_the_scan(new_database: NewDatabase) -> None:
     url = new_database(
         M, "create table t (id varchar(9) primary key)", "insert into t values ('a')", "create table tt (n int)"
@@ -388,6 +397,7 @@ def test_temporal_and_unenforced_foreign_keys_are_left_to_the_server(postgresql:
     assert (result.inserted, result.deleted, result.remaining) == (1, 0, 1)
 
 
+@pytest.mark.slow
 def test_invalid_enum_value_is_not_taken_for_an_empty_member(new_database: NewDatabase) -> None:
     table = "create table t (id int primary key, v enum('a', ''))"
     a, b = (new_database(M, table, "set sql_mode = ''", f"insert into t values (1, '{value}')") for value in ("zz", ""))

@@ -166,6 +166,7 @@ def test_repair_does_not_fire_triggers(new_database: NewDatabase, kind: str, tab
     assert run_sql(b, "select stock from product") == [(4,)], "the trigger should still fire after the repair"
 
 
+@pytest.mark.slow
 def test_triggers_that_cannot_be_disabled_are_rejected(new_database: NewDatabase) -> None:
     a, b = (new_database("mariadb", *STOCK_SCHEMA, SALE_TRIGGERS["mariadb"]) for _ in range(2))
     run_sql(a, "insert into t values (1, 1, 3)")
@@ -190,6 +191,7 @@ def test_sharded_table_is_rejected(postgresql: SqlServer) -> None:
         apply_repair(a, b)
 
 
+@pytest.mark.slow
 def test_user_who_cannot_disable_triggers_can_only_repair_tables_without_them(new_database: NewDatabase) -> None:
     schema = (
         "create table t (id integer primary key, code text unique, parent integer references t on delete cascade)",
@@ -210,6 +212,7 @@ def test_user_who_cannot_disable_triggers_can_only_repair_tables_without_them(ne
     assert run_sql(b, "select * from t order by id") == [(1, "a", None), (2, "b", 1)]
 
 
+@pytest.mark.slow
 def test_identity_columns_generated_columns_and_sequences_stay_consistent(new_database: NewDatabase) -> None:
     schema = """create table t (id integer generated always as identity (increment by 10) primary key, n serial,
         price integer, twice integer generated always as (price * 2) stored)"""
@@ -219,6 +222,7 @@ def test_identity_columns_generated_columns_and_sequences_stay_consistent(new_da
     assert run_sql(b, "insert into t (price) values (6) returning id, n, twice") == [(51, 6, 12)]
 
 
+@pytest.mark.slow
 def test_zero_key_and_auto_updated_timestamp_are_preserved(new_database: NewDatabase) -> None:
     schema = """create table t (id integer auto_increment primary key, n integer, other integer,
         at timestamp default '2020-01-01' on update current_timestamp)"""
@@ -358,6 +362,7 @@ def test_locked_rows_are_skipped(new_database: NewDatabase, kind: str) -> None:
     assert apply_repair(a, b).completed
 
 
+@pytest.mark.slow
 def test_concurrent_application_writes_are_not_lost(new_database: NewDatabase) -> None:
     rows = 200
     schema = "create table t (id integer primary key, n integer, updated_at timestamptz)"
@@ -389,7 +394,7 @@ def test_concurrent_application_writes_are_not_lost(new_database: NewDatabase) -
         assert dict(run_sql(url, "select id, n from t where n > 0")) == dict(counts)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_repair_converges_after_being_killed_twice(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, n integer)"
     fill = "insert into t select i, {} from generate_series(1, 15000) i"
@@ -510,6 +515,7 @@ TYPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["mariadb", "sqlite"])
 def test_values_of_all_types_round_trip_through_another_database(new_database: NewDatabase, other: str) -> None:
     a, b = (new_database("postgresql", f"create table t ({TYPES['postgresql']})") for _ in range(2))

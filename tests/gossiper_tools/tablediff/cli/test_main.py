@@ -73,6 +73,7 @@ def test_json_and_csv_output_include_all_differences(urls: tuple[str, str], caps
     assert [row["difference"] for row in csv.DictReader(io.StringIO(out))] == ["changed", "only in B", "only in B"]
 
 
+@pytest.mark.slow
 def test_timestamps_keep_their_time_zone(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     schema = "create table t (id integer primary key, at timestamptz, plain timestamp)"
     a, b = (
@@ -161,6 +162,7 @@ def test_schema_with_table_suggests_the_names_on_both_sides(
     assert f"--table {expected}. " in _run(capsys, *urls, "--schema", schema, "--table", table)[2]
 
 
+@pytest.mark.slow
 def test_schema_is_suggested_if_no_table_has_a_counterpart(
     new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:
