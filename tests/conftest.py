@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol
 import pytest
 from effort import IS_SOAK
 from hypothesis import find, settings, strategies
+from hypothesis.internal.conjecture import providers
 from members import WITH_TLS
 from page_runner import OpenPage, PageRunner
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
@@ -41,6 +42,10 @@ from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 settings.register_profile("project", deadline=None, derandomize=True, max_examples=30)
 settings.register_profile("search", deadline=None, print_blob=True)
 settings.load_profile("search" if IS_SOAK else "project")
+if not IS_SOAK:
+    # Hypothesis also draws the literals of all imported modules, so any edit would change the examples of every test.
+    # Parsing those modules also costs each worker seconds. There is no public setting for this.
+    providers._get_local_constants = lambda: providers._local_constants
 
 # A shell script that runs the tests in the background makes them ignore SIGINT, which child processes would inherit.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

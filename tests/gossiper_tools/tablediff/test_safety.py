@@ -201,6 +201,7 @@ def test_row_that_a_permitted_trigger_alters_is_rolled_back(new_database: NewDat
     assert run_sql(b, "select * from t") == [(0, 1)]
 
 
+@pytest.mark.slow
 def test_logical_replication_survives_a_repair(
     eventually: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

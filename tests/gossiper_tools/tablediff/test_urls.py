@@ -76,7 +76,7 @@ def test_password_is_neither_shown_nor_taken_for_another_part(template: str, pas
     try:
         validate_url(url)
         options = _parse_as_driver(url)
-    except (DatabaseError, psycopg.ProgrammingError) as error:
+    except (DatabaseError, ValueError, psycopg.ProgrammingError) as error:
         _assert_hidden(str(error))
         return
     _assert_hidden(str({name: value for name, value in options.items() if "pass" not in name and name != "PWD"}))
