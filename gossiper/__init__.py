@@ -34,7 +34,7 @@ if TYPE_CHECKING:
         StateChanged,
     )
     from gossiper.core.identity.removal import RemovalTarget
-    from gossiper.core.messages import Liveness, Opinion, Query, QueryAnswer, UserEvent
+    from gossiper.core.messages import Liveness, Opinion, UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
         ConfigError,
@@ -53,10 +53,9 @@ if TYPE_CHECKING:
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
     from gossiper.member.jobs import Tenure
     from gossiper.member.reports import LeaveReport
-    from gossiper.member.subscriptions import Answers, Subscription, Watch, WatchedValue
+    from gossiper.member.subscriptions import Subscription, Watch, WatchedValue
 
 __all__ = [
-    "Answers",
     "ApplicationState",
     "AsyncGossiper",
     "ConfigError",
@@ -91,8 +90,6 @@ __all__ = [
     "Owner",
     "PeerProtocolError",
     "PublishError",
-    "Query",
-    "QueryAnswer",
     "RemovalTarget",
     "StateChanged",
     "Status",

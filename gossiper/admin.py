@@ -413,23 +413,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         await self._node.broadcast(request.name, request.payload)
         return admin_pb2.BroadcastResponse(endpoint=self._node.endpoint)
 
-    @_rpc
-    async def AskAll(self, request: admin_pb2.AskAllRequest) -> admin_pb2.AskAllResponse:  # noqa: N802
-        """Send a query to the application on all or selected nodes, and collect the answers."""
-        _check_timeout(request.timeout_seconds)
-        answers = self._node.query(
-            request.name,
-            request.payload,
-            timeout_seconds=request.timeout_seconds,
-            endpoints=request.endpoints or None,
-            where={request.key: request.value} if request.key else None,
-        )
-        sorted_answers = sorted([(answer.peer, answer.payload) async for answer in answers])
-        return admin_pb2.AskAllResponse(
-            answers=(admin_pb2.EndpointAnswer(endpoint=peer, payload=payload) for peer, payload in sorted_answers),
-            unresponsive_peers=answers.unresponsive_peers,
-        )
-
     # -- hooks for a subclass, whose checks cannot be forced ---------------------------------------------------------
 
     def _check_can_leave(self) -> None:

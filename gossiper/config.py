@@ -109,7 +109,7 @@ class GossipConfig:
             majority of a fixed cluster, so that the smaller side of a partition has no leader. Default: 1.
         rpc_timeout_seconds: The deadline for one request. Default: one gossip interval, but at least 2 seconds.
         shutdown_grace_seconds: How long to wait for peers to acknowledge the shutdown announcement, and the last
-            broadcasts, answers and published values. Default: 2.
+            broadcasts and published values. Default: 2.
         allowed_networks: The networks (such as ``10.0.0.0/8``), host names and domains that members may belong to.
             Other endpoints are never stored or contacted, whichever peer reports them. Seeds are always contacted.
             Default: only loopback if this node advertises a loopback address, otherwise unrestricted.

@@ -30,11 +30,11 @@ class LocalStateError(GossipError):
 
 
 class PublishError(GossipError):
-    """A value, user event or query cannot be published, because it is invalid or exceeds a limit."""
+    """A value or user event cannot be published, because it is invalid or exceeds a limit."""
 
 
 class DeliveryError(GossipError):
-    """Gossip has stopped, but no peer acknowledged some broadcasts, answers or published values.
+    """Gossip has stopped, but no peer acknowledged some broadcasts or published values.
 
     Unlike the other errors, it does not undo the call: the node has stopped, left or disabled gossip as requested.
     """

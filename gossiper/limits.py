@@ -71,7 +71,7 @@ ROLES_PER_MEMBER_MAX: Final = 16
 #: The largest fencing token, which is the largest integer that JSON parsers and Redis scripts represent exactly.
 TOKEN_MAX: Final = 2**53 - 1
 
-# -- user events and queries -------------------------------------------------------------------------------------------
+# -- user events -------------------------------------------------------------------------------------------------------
 
 USER_EVENT_NAME_BYTES_MAX: Final = 256
 #: The maximum payload size. User events are meant as signals, and every node receives each one several times.
@@ -84,12 +84,6 @@ USER_EVENTS_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 4
 SIGNATURE_BYTES_MAX: Final = 2048
 #: The time for which a signed event is valid. It is also the tolerated difference between two nodes' clocks.
 USER_EVENT_LIFETIME_SECONDS: Final = 300
-#: The maximum query timeout. Every node keeps a query in memory until it times out.
-QUERY_TIMEOUT_MS_MAX: Final = 60_000
-#: The maximum number of endpoints that a query may list. To reach more, filter by an application state.
-QUERY_ENDPOINTS_MAX: Final = 64
-#: The maximum number of keys in the filter of a query. Their values together may be as large as a payload.
-QUERY_WHERE_KEYS_MAX: Final = 8
 #: A received event advances the Lamport clock to at most this many times the Unix time. Other nodes accept that time
 #: for as far ahead as they accept a generation, so no peer can push a node's clock to where its events are rejected.
 LAMPORT_TIMES_PER_SECOND_MAX: Final = 1_000_000
@@ -108,6 +102,9 @@ EVENT_QUEUE_MAX: Final = 4_096
 SENDS_IN_FLIGHT_PER_PEER_MAX: Final = 4
 #: The maximum total number of in-flight requests. Each costs about 1 ms of CPU time.
 SENDS_IN_FLIGHT_MAX: Final = 64
+#: The maximum number of peers that one explanation, or one refresh of the status page, asks concurrently. It leaves
+#: most of ``CHANNELS_MAX`` to gossip.
+VIEW_REQUESTS_IN_FLIGHT_MAX: Final = 32
 #: The maximum number of heartbeat streams that a node serves. It normally serves one, and more while views differ.
 WATCHERS_MAX: Final = 16
 #: The maximum number of open channels. Each takes 46 to 72 kB.

@@ -13,9 +13,9 @@ TEXTS: Final = MappingProxyType(
         "gossiper_members{liveness}": "Members that this node considers alive, suspect, down or unknown (not yet "
         "confirmed), including itself. Members that have left are not counted.",
         "gossiper_messages_total{kind,form,direction}": "Gossip messages. kind is syn, ack, ack2, rumour, farewell, "
-        "removal, query_response, receipt, watch, heartbeat, echo_request, echo_reply, indirect_echo_request, "
-        "indirect_echo_ack or suspicion. form is compact, plain, or unknown if the message could not be decoded. "
-        "direction is sent or received.",
+        "removal, receipt, watch, heartbeat, echo_request, echo_reply, indirect_echo_request, indirect_echo_ack, "
+        "suspicion, view_request or view_reply. form is compact, plain, or unknown if the message could not be "
+        "decoded. direction is sent or received.",
         "gossiper_message_bytes_total{kind,form,direction}": "Size of gossip messages in bytes, before compression.",
         "gossiper_refused_total{reason}": "Messages from peers that were rejected.",
         "gossiper_refused_entries_total{reason}": "Entries that were rejected in otherwise valid messages.",

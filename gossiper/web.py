@@ -40,6 +40,7 @@ from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.history import EventHistory
+from gossiper.member.peer_views import collect_views
 from peerkit.http import SECURITY_HEADERS, RequestGuard, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -49,11 +50,12 @@ if TYPE_CHECKING:
 _BATCH_DELAY_SECONDS: Final = 0.2
 #: The interval between keepalive messages. A disconnected client is detected only when a write to it fails.
 _KEEPALIVE_SECONDS: Final = 1.0
-#: The refresh interval of peer views, in seconds per member. At 1 ms per answer, refreshing uses 0.5% of a core.
+#: The refresh interval of peer views, in seconds per member. A refresh makes one call to each member.
 _VIEWS_REFRESH_SECONDS_PER_MEMBER: Final = 0.2
 _VIEWS_REFRESH_SECONDS_MIN: Final = 1.0
-#: The timeout for peer views. A peer that does not answer in time is shown as "no data".
-_VIEWS_TIMEOUT_SECONDS: Final = 2.0
+#: The timeout for all peer views together. A peer that does not answer in time is shown as "no data".
+_VIEWS_TIMEOUT_SECONDS_PER_MEMBER: Final = 0.02
+_VIEWS_TIMEOUT_SECONDS_MIN: Final = 2.0
 #: The factor applied to the refresh interval after an event, so that changes appear sooner.
 _STALE_REFRESH_FACTOR: Final = 0.25
 #: The interval at which the application's repair status is refreshed.
@@ -92,7 +94,7 @@ class WebPage(RequestGuard):
         super().__init__(self._route, (*own_hosts, *config.web_hosts), "the setting web_hosts")
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
-        self._views_cache = _BackgroundCache(self._query_views)
+        self._views_cache = _BackgroundCache(self._collect_views)
         self._repairs_cache = _BackgroundCache(repairs)
         self._ring_cache = _BackgroundCache(lambda: self._record_handoffs(ring()))
         self._handoff_states: dict[str, str] = {}
@@ -246,12 +248,11 @@ class WebPage(RequestGuard):
         self._handoff_states, self._handoffs_read_at = states, time.monotonic()
         return ring
 
-    def _query_views(self) -> object:
+    def _collect_views(self) -> object:
         """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
-        return {
-            view.peer: None if view.not_alive is None else {"not_alive": view.not_alive, "left_out": view.omitted_count}
-            for view in self._run_blocking(self._member.peer_views(timeout_seconds=_VIEWS_TIMEOUT_SECONDS))
-        }
+        member_count = len(self._node.members())
+        timeout_seconds = max(_VIEWS_TIMEOUT_SECONDS_MIN, _VIEWS_TIMEOUT_SECONDS_PER_MEMBER * member_count)
+        return self._run_blocking(collect_views(self._member._runner, timeout_seconds))  # noqa: SLF001 - the same member
 
     def _run_blocking(self, call: Coroutine[Any, Any, Any]) -> Any:
         async def run() -> Any:

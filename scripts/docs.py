@@ -54,7 +54,7 @@ API_PAGES: Final = {
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
         "LocalStopped Subscription",
-        "Broadcasts and queries": "UserEvent Query QueryAnswer Answers",
+        "Broadcasts": "UserEvent",
     },
     "gossiper.testing": {
         "Test clusters": "BlockingCluster MemoryCluster",
@@ -81,7 +81,7 @@ API_PAGES: Final = {
 }
 _GOSSIPER_METHODS: Final = (
     "start stop members member is_alive publish watch events on_event owner owners leader run_periodically "
-    "run_while_leader report_higher_token set_health broadcast query answer wait_settled leave drain"
+    "run_while_leader report_higher_token set_health broadcast wait_settled leave drain"
 )
 _STORE_METHODS: Final = "get get_many apply scan close"
 _CLUSTER_METHODS: Final = "start_node converged wait_until stop kill restart partition heal"
@@ -103,7 +103,6 @@ INTERNAL_MEMBERS: Final = {
     "Gossiper": "get_removal_order|evidence_ages",
     "AsyncGossiper": "get_removal_order|evidence_ages",
     "GossipConfig": "is_tls_optional|interval_ms|release|exchange_timeout_seconds",
-    "Answers": "put|end|close|batch|is_closed",
     "Subscription": "put|end|batch|is_closed|discard_pending",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
     "MemoryTransport": "start|send|watch|send_heartbeat|disconnect|stop",

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossiper.core.events import Event
-from gossiper.core.messages import Heartbeat, Query, QueryAnswer, Reply, Request, UserEvent, WatchRequest
+from gossiper.core.messages import Heartbeat, Reply, Request, UserEvent, WatchRequest
 
 # -- events from timers and the network --------------------------------------------------------------------------------
 
@@ -197,22 +197,6 @@ class Broadcast:
     user_event: UserEvent
 
 
-@dataclass(frozen=True, slots=True)
-class QueryRequested:
-    """A request to send a query. The ``ResponseReceived`` and ``QueryFinished`` effects carry the same ``ticket``."""
-
-    query: Query
-    ticket: int
-
-
-@dataclass(frozen=True, slots=True)
-class QueryResponseRequested:
-    """A request to respond to a query. It is ignored if the query has expired or already has a response."""
-
-    query: Query
-    payload: bytes
-
-
 EngineEvent = (
     RoundDue
     | TimerDue
@@ -237,8 +221,6 @@ EngineEvent = (
     | AssassinateRequested
     | SeedsChanged
     | Broadcast
-    | QueryRequested
-    | QueryResponseRequested
 )
 
 # -- effects -----------------------------------------------------------------------------------------------------------
@@ -305,22 +287,6 @@ class Published:
 
 
 @dataclass(frozen=True, slots=True)
-class ResponseReceived:
-    """A response arrived for the query with this ``ticket``."""
-
-    ticket: int
-    answer: QueryAnswer
-
-
-@dataclass(frozen=True, slots=True)
-class QueryFinished:
-    """All targets have responded, or the query timed out. ``unresponsive`` lists the missing targets, sorted."""
-
-    ticket: int
-    unresponsive: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class PersistGeneration:
     """Write this generation to disk, then report GenerationPersisted or GenerationNotPersisted."""
 
@@ -361,8 +327,6 @@ Effect = (
     | WakeAt
     | Notify
     | Published
-    | ResponseReceived
-    | QueryFinished
     | PersistGeneration
     | Stop
     | Count

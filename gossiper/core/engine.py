@@ -61,8 +61,6 @@ from gossiper.core.effects import (
     Notify,
     Publish,
     Published,
-    QueryRequested,
-    QueryResponseRequested,
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
@@ -91,6 +89,7 @@ from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION
 from gossiper.core.liveness.monitors import MONITOR_COUNT, PROBES_IN_FLIGHT_MAX, Monitors
+from gossiper.core.liveness.opinions import build_view_reply
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     AddressedRequest,
@@ -105,7 +104,6 @@ from gossiper.core.messages import (
     Incumbent,
     IndirectEchoAck,
     IndirectEchoRequest,
-    QueryResponse,
     Receipt,
     Removal,
     Request,
@@ -114,6 +112,7 @@ from gossiper.core.messages import (
     Signatures,
     Suspicion,
     VersionedValue,
+    ViewRequest,
     WatchRequest,
 )
 from gossiper.core.overlay import Overlay
@@ -237,10 +236,8 @@ class GossipEngine:
         )
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
         self._recipients = Recipients(self.state, self.overlay, config.reported_peers, interval_seconds, rng)
-        self._handover = Handover(self.state, self._recipients, config.push_fanout or FANOUT_DEFAULT)
-        self.user_events = UserEvents(
-            self.state, self._rumours, rng, self.monitors, recipients=self._recipients, handover=self._handover
-        )
+        self.handover = Handover(self.state, self._recipients, config.push_fanout or FANOUT_DEFAULT)
+        self.user_events = UserEvents(self.state, self._rumours, self.handover)
         supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self._participation = Participation(
             self.state, interval_seconds, found_members=config.found_members, search_intervals=config.search_intervals
@@ -328,7 +325,6 @@ class GossipEngine:
         effects += self._spread_changes(event, changes)
         if changes:
             self._recipients.handle_events(changes)
-            self.user_events.review_targets()
         self._record_publishes(effects)
         effects += self._send_rumours()
         effects += self._report_rejections(event)
@@ -366,7 +362,7 @@ class GossipEngine:
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Published):
-                self._handover.record_publish(effect.version)
+                self.handover.record_publish(effect.version)
 
     def _report_rejections(self, event: EngineEvent) -> list[Effect]:
         """Return the metrics for rejected message entries, and a warning if any were forged."""
@@ -417,7 +413,7 @@ class GossipEngine:
                 self.leadership.handle_command(event)
                 return []
             case ShutdownRequested():
-                return [] if self.stopped else [*self._shut_down(), *self.user_events.close()]
+                return [] if self.stopped else self._shut_down()
         if self.stopped:
             raise NotRunningError("this node has announced its shutdown and no longer accepts operations")
         return self._handle_command(event)
@@ -491,8 +487,6 @@ class GossipEngine:
             effects += self.monitors.step()
         if self.schedule.due <= due and not self.stopped:
             effects += [Send(peer, self._digests.build_syn(peer, is_plain=True)) for peer in self.schedule.poll()]
-        if self.user_events.due <= due:
-            effects += self.user_events.step()
         return effects
 
     def _send_rumours(self) -> list[Effect]:
@@ -507,10 +501,10 @@ class GossipEngine:
         if self._rumours.dropped_count:
             effects.append(Count("gossiper_rumours_dropped_total", "", self._rumours.dropped_count))
             self._rumours.dropped_count = 0
-        self._handover.record_sends(effects)
-        if self._handover.due <= now:
-            effects += self._handover.step()
-        due = min(self._handover.due, self.user_events.due)
+        self.handover.record_sends(effects)
+        if self.handover.due <= now:
+            effects += self.handover.step()
+        due = self.handover.due
         if not self.stopped:
             due = min(due, self.monitors.due, self._rumours.due, self.schedule.due)
             due = min(due, self.leadership.due, self._participation.due)
@@ -562,8 +556,6 @@ class GossipEngine:
                 return [SendReply(Receipt(new_count)), *self.user_events.handle_rumour(request)]
             case Farewell(sender, state) | Removal(sender, state):
                 return [SendReply(Receipt(self.state.apply([state], sender.endpoint, solicited=False)))]
-            case QueryResponse():
-                return [SendReply(Receipt()), *self.user_events.handle_response(request)]
             case EchoRequest(_, generation):
                 self._record_probe(generation)
                 return [SendReply(self._build_heartbeat(EchoReply))]
@@ -579,6 +571,8 @@ class GossipEngine:
             case Suspicion():
                 self.monitors.handle_suspicion(request)
                 return [SendReply(Receipt())]
+            case ViewRequest():
+                return [SendReply(build_view_reply(self.state, self.monitors, request))]
 
     def _record_probe(self, generation: int) -> None:
         if generation == self.generation:
@@ -608,7 +602,7 @@ class GossipEngine:
             return effect
         peer, request, table = effect.peer, self._fit_request(effect.peer, effect.request), self.state.table
         slot = table.find_slot(peer)
-        is_stateless = isinstance(request, QueryResponse) or (isinstance(request, Rumour) and not request.states)
+        is_stateless = isinstance(request, Rumour) and not request.states
         if slot is None or self._is_last_seed(peer):
             return Send(peer, request)
         if is_stateless and peer in self._recipients.newcomers:
@@ -668,8 +662,8 @@ class GossipEngine:
         slot = table.find_slot(sender.endpoint)
         if sender.identity is None or slot is None:
             return
-        # A new node at this address must be able to deliver its state, but cannot answer or vote for its predecessor.
-        is_testimony = isinstance(request, QueryResponse | IndirectEchoRequest | IndirectEchoAck | Suspicion)
+        # A new node at this address must be able to deliver its state, but cannot vote for its predecessor.
+        is_testimony = isinstance(request, IndirectEchoRequest | IndirectEchoAck | Suspicion)
         if not is_testimony and not SHADOW_GENERATION < sender.generation == table.generation.item(slot):
             return
         host_id = self.state.find_holder_id(sender.endpoint, sender.generation)
@@ -713,8 +707,6 @@ class GossipEngine:
                 return self._handle_probe_reply(peer, probe, echo)
             case IndirectEchoRequest() as indirect_probe, _:
                 self.monitors.handle_request_result(peer, indirect_probe, is_acknowledged=True)
-            case QueryResponse() as response, _:
-                self.user_events.handle_response_receipt(peer, response)
             case GossipDigestAck2() | Rumour() | Farewell() as push, Receipt() as receipt:
                 return self._handle_receipt(peer, push, receipt)
         return []
@@ -734,7 +726,7 @@ class GossipEngine:
         return effects
 
     def _handle_receipt(self, peer: str, push: Push, receipt: Receipt) -> list[Effect]:
-        self._handover.handle_reply(peer, push)
+        self.handover.handle_reply(peer, push)
         slot = self.state.table.find_slot(peer)
         acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
         effects: list[Effect] = (
@@ -764,7 +756,7 @@ class GossipEngine:
         peer, request, reason = event.peer, event.request, event.reason
         slot = self.state.table.find_slot(peer)
         if isinstance(request, Push):
-            self._handover.handle_send_failure(peer, request, reason)
+            self.handover.handle_send_failure(peer, request, reason)
         if reason == "deadline" and isinstance(request, GossipDigestSyn | Push):
             self._digests.transfers.record_timeout(peer, self.state.now.monotonic)
         effects = self._diagnostics.record_failure(peer, request, reason)
@@ -778,10 +770,6 @@ class GossipEngine:
                 self.schedule.record_poll_failure(is_late=reason in {"deadline", "busy"})
             case IndirectEchoRequest():
                 self.monitors.handle_request_result(peer, request, is_acknowledged=False)
-            case QueryResponse():
-                self.user_events.handle_response_failure(peer, request, reason)
-            case Rumour():
-                self.user_events.handle_rumour_failure(peer, request, reason)
         if isinstance(request, GossipDigestSyn | Push) and self.state.is_live_member(peer) and not self.stopped:
             self.schedule.record_difference()
             if reason != "busy" and self._may_watch:
@@ -799,9 +787,7 @@ class GossipEngine:
         | LeaveRequested
         | RemoveRequested
         | AssassinateRequested
-        | Broadcast
-        | QueryRequested
-        | QueryResponseRequested,
+        | Broadcast,
     ) -> list[Effect]:
         match event:
             case Publish():
@@ -834,8 +820,8 @@ class GossipEngine:
                     self.state, endpoint, health=self.monitors.health, force=force, order=order
                 )
                 return self._remove(removal_state, order)
-            case Broadcast() | QueryRequested() | QueryResponseRequested():
-                return self.user_events.handle_command(event)
+            case Broadcast(user_event):
+                return self.user_events.broadcast(user_event)
 
     def _remove(self, removal_state: EndpointState, order: str) -> list[Effect]:
         """Apply a removal and return a message for the removed node. All other nodes receive it as a rumour."""
@@ -861,10 +847,10 @@ class GossipEngine:
             effects += self._announce()
         self.local.stopped = True
         self._record_publishes(effects)
-        self._handover.close(has_left=self.local.status == Status.LEFT)
-        self._handover.record_sends(effects)
+        self.handover.close(has_left=self.local.status == Status.LEFT)
+        self.handover.record_sends(effects)
         # Events go first, so that peers normally receive them before they learn that their sender has stopped.
-        return [*self._handover.step(), *effects]
+        return [*self.handover.step(), *effects]
 
     def _build_local_state(self) -> EndpointState:
         return self.state.table.build_state(self.state.local_slot, 0)

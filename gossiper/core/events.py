@@ -1,7 +1,7 @@
 """The events that subscribers receive when the cluster changes.
 
 Events are immutable and are delivered after the change is complete. The events of one endpoint arrive in order. ``old``
-and ``new`` are views of the endpoint before and after the change. ``UserEvent`` and ``Query`` come from applications.
+and ``new`` are views of the endpoint before and after the change. A ``UserEvent`` comes from an application.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossiper.core.application_states import ApplicationState, ReplacedNode, parse_replaces, parse_status
-from gossiper.core.messages import Liveness, Query, States, UserEvent, VersionedValue
+from gossiper.core.messages import Liveness, States, UserEvent, VersionedValue
 
 Where = tuple[tuple[str, str], ...]
 """A filter on metadata, given as the (key, value) pairs that a member must publish."""
@@ -351,5 +351,4 @@ Event = (
     | LocalStopped
     | EventsMissed
     | UserEvent
-    | Query
 )

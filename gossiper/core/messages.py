@@ -14,12 +14,12 @@ request                  meaning                                                
 ``Rumour``               updates that the receiver forwards if they are new           ``Receipt``
 ``Farewell``             the sender is shutting down or leaving                       ``Receipt``
 ``Removal``              an operator has removed the receiver                         ``Receipt``
-``QueryResponse``        answers to the receiver's queries                            ``Receipt``
 ``WatchRequest``         a monitor subscribes to the receiver's heartbeats            ``Heartbeat``
 ``EchoRequest``          a probe                                                      ``EchoReply``
 ``IndirectEchoRequest``  a request to probe other members                             ``Receipt``
 ``IndirectEchoAck``      such a member has replied                                    ``Receipt``
 ``Suspicion``            such members have not replied in time                        ``Receipt``
+``ViewRequest``          an operator asks how the receiver sees other members         ``ViewReply``
 =======================  ===========================================================  ================
 
 ``wire.codec`` encodes, decodes and validates messages.
@@ -289,11 +289,11 @@ class Signatures(Protocol):
         """
         ...
 
-    def sign_event(self, event: UserEvent | Query, host_id: str, expires_at_ms: int) -> EventProof:
+    def sign_event(self, event: UserEvent, host_id: str, expires_at_ms: int) -> EventProof:
         """Return the proof that this node, which has ``host_id``, has sent ``event``."""
         ...
 
-    def verify_event(self, event: UserEvent | Query, holder_id: str | None) -> EventVerification:
+    def verify_event(self, event: UserEvent, holder_id: str | None) -> EventVerification:
         """Verify that the signer of ``event`` may use its endpoint, its host id, and ``holder_id`` if that is given.
 
         ``holder_id`` is the host id of the member that has the event's endpoint. The caller checks the expiry.
@@ -387,7 +387,7 @@ class Conviction:
 
 @dataclass(frozen=True, slots=True)
 class EventProof:
-    """The signature with which the node ``host_id`` has sent a user event or query."""
+    """The signature with which the node ``host_id`` has sent a user event."""
 
     host_id: str
     expires_at_ms: int
@@ -415,52 +415,13 @@ class UserEvent:
         name: The application-defined name of the event.
         payload: The application-defined content of the event.
         generation: The generation of the sender.
-        lamport_time: A logical timestamp, higher than that of every user event and query that the sender had seen.
+        lamport_time: A logical timestamp, higher than that of every user event that the sender had seen.
         proof: The sender's signature while the message is in transit. It is None in what the application receives.
     """
 
     endpoint: str
     name: str
     payload: bytes = b""
-    generation: int = 0
-    lamport_time: int = 0
-    proof: EventProof | None = field(default=None, compare=False, repr=False)
-
-    @property
-    def text(self) -> str:
-        """The payload as a string.
-
-        Raises:
-            UnicodeDecodeError: The payload is not UTF-8.
-        """
-        return self.payload.decode()
-
-
-@dataclass(frozen=True, slots=True)
-class Query:
-    """A request that the application on one node sends to other nodes, each of which may respond once.
-
-    Attributes:
-        endpoint: The endpoint of the node that sent the query.
-        name: The application-defined name of the query.
-        payload: The application-defined content of the query.
-        timeout_ms: The time that nodes have to respond, in milliseconds.
-        endpoints: The endpoints to query. An empty tuple means all nodes.
-        where: The (key, value) pairs that a node must publish in order to be queried.
-        opinion_of: If set, the query goes to the gossiper instead of the application, and requests its ``Opinion`` of
-            this endpoint.
-        generation: The generation of the sender.
-        lamport_time: A logical timestamp, higher than that of every user event and query that the sender had seen.
-        proof: The sender's signature while the message is in transit. It is None in what the application receives.
-    """
-
-    endpoint: str
-    name: str
-    payload: bytes = b""
-    timeout_ms: int = 0
-    endpoints: tuple[str, ...] = ()
-    where: tuple[tuple[str, str], ...] = ()
-    opinion_of: str = ""
     generation: int = 0
     lamport_time: int = 0
     proof: EventProof | None = field(default=None, compare=False, repr=False)
@@ -480,7 +441,7 @@ class Opinion:
     """A peer's view of one endpoint at the time of its response.
 
     Attributes:
-        peer: The endpoint of the peer that was queried.
+        peer: The endpoint of the peer that was asked.
         liveness: The liveness of the endpoint as the peer sees it, or None if the peer did not respond in time.
         generation: The generation that the peer knows, or 0 if it knows the endpoint only from an earlier run or not at
             all. If ``liveness`` is UNKNOWN and ``heartbeat`` is 0, the peer has forgotten the endpoint and rejects its
@@ -503,50 +464,8 @@ class Opinion:
 
     @property
     def answered(self) -> bool:
-        """True if the peer responded to the query in time."""
+        """True if the peer responded in time."""
         return self.liveness is not None
-
-
-@dataclass(frozen=True, slots=True)
-class PeerView:
-    """A peer's view of all other members at the time of its response."""
-
-    peer: str
-    not_alive: Mapping[str, Liveness] | None = None
-    """The members that the peer does not consider alive, or None if it did not respond in time.
-
-    SUSPECT means that the peer itself gets no reply from the member. Members that are not listed are alive.
-    """
-    omitted_count: int = 0
-    """The number of further members that are not alive but did not fit in the response."""
-
-
-@dataclass(frozen=True, slots=True)
-class QueryAnswer:
-    """One node's response to a query.
-
-    Attributes:
-        peer: The endpoint of the node that responded.
-        payload: The application-defined content of the response.
-        generation: The generation of the query. Together with ``lamport_time``, it identifies the query.
-        lamport_time: The Lamport time of the query.
-        opinion: The peer's opinion, if the query set ``opinion_of``.
-    """
-
-    peer: str
-    payload: bytes = b""
-    generation: int = 0
-    lamport_time: int = 0
-    opinion: Opinion | None = None
-
-    @property
-    def text(self) -> str:
-        """The payload as a string.
-
-        Raises:
-            UnicodeDecodeError: The payload is not UTF-8.
-        """
-        return self.payload.decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -569,7 +488,7 @@ class Rumour:
     hops: int = 1
     """The hop count, which is 1 at the origin."""
     convictions: tuple[Conviction, ...] = ()
-    user_events: tuple[UserEvent | Query, ...] = ()
+    user_events: tuple[UserEvent, ...] = ()
     receiver: str = ""
     partial_states: tuple[PartialState, ...] = ()
 
@@ -589,15 +508,6 @@ class Removal:
 
     sender: Sender
     state: EndpointState
-    receiver: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class QueryResponse:
-    """The sender's answers to queries of the receiver."""
-
-    sender: Sender
-    answers: tuple[QueryAnswer, ...]
     receiver: str = ""
 
 
@@ -682,8 +592,28 @@ class Suspicion:
     suspects: tuple[SilentMember, ...]
 
 
-AddressedRequest = GossipDigestSyn | GossipDigestAck2 | Rumour | Farewell | Removal | QueryResponse
+@dataclass(frozen=True, slots=True)
+class ViewRequest:
+    """A request for the receiver's opinion of ``endpoint``, or for its view of all members if that is empty."""
+
+    sender: Sender
+    endpoint: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ViewReply:
+    """The reply to a ``ViewRequest``. It has an ``opinion`` if the request named an endpoint."""
+
+    sender: Sender
+    opinion: Opinion | None = None
+    not_alive: tuple[tuple[str, Liveness], ...] = ()
+    """The members that the sender does not consider alive. SUSPECT means that the sender itself gets no reply."""
+
+
+AddressedRequest = GossipDigestSyn | GossipDigestAck2 | Rumour | Farewell | Removal
 """The requests that name the host id of their receiver."""
-Request = AddressedRequest | WatchRequest | EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion
-Reply = GossipDigestAck | Receipt | Heartbeat | EchoReply
+Request = (
+    AddressedRequest | WatchRequest | EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion | ViewRequest
+)
+Reply = GossipDigestAck | Receipt | Heartbeat | EchoReply | ViewReply
 Message = Request | Reply

@@ -197,7 +197,8 @@ def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
         )
     dissent_count = sum(opinion.liveness in {Liveness.DOWN, Liveness.SUSPECT} for opinion in explanation.opinions)
     if dissent_count:
-        summary = f"{dissent_count} of {len(explanation.opinions)} other nodes see it as DOWN or SUSPECT"
+        reply_count = sum(opinion.answered for opinion in explanation.opinions)
+        summary = f"{dissent_count} of {reply_count} other nodes that replied see it as DOWN or SUSPECT"
         return f"is this node and is UP, but {summary}", "Check the network between them and this node."
     if explanation.health is not None and explanation.health.is_overloaded:
         return "is this node and is UP, but overloaded", "Check its CPU load and its CPU limit."

@@ -7,7 +7,7 @@ Limits on what is sent to peers are checked by the core, which raises ``PublishE
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import timedelta
 from numbers import Integral, Real
 from typing import Final, NoReturn
@@ -88,16 +88,6 @@ def check_endpoint(name: str, value: object) -> str:
         return canonical_endpoint(text)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
-
-
-def check_endpoints(name: str, value: object) -> tuple[str, ...]:
-    """Return the distinct canonical endpoints in the collection ``value``, which must not be empty."""
-    if isinstance(value, str | bytes) or not isinstance(value, Iterable):
-        reject_type(name, value, "a list of strings")
-    endpoints = tuple(dict.fromkeys(check_endpoint(f"each of {name}", item) for item in value))
-    if not endpoints:
-        raise ValueError(f"{name} must not be empty; omit it to address all members")
-    return endpoints
 
 
 def is_function_list(value: object) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -18,9 +18,8 @@ from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
 from gossiper.core.identity.removal import RemovalTarget, find_target_by_endpoint, find_target_by_host_id
 from gossiper.core.leadership import TERM_STEP_MAX
-from gossiper.core.messages import Query
 from gossiper.core.owners import Owner
-from gossiper.errors import NotRunningError, PublishError
+from gossiper.errors import NotRunningError
 from gossiper.limits import TOKEN_MAX
 from gossiper.member import arguments
 from gossiper.member.jobs import check_role
@@ -32,7 +31,7 @@ from gossiper.member.reports import (
     compute_evidence_ages,
 )
 from gossiper.member.runner import ProtocolRunner
-from gossiper.member.subscriptions import Answers, Subscription, Watch
+from gossiper.member.subscriptions import Subscription, Watch
 
 T = TypeVar("T")
 
@@ -387,43 +386,6 @@ class GossiperBase:
 
         return Watch(subscription, key_prefix, lambda: self._runner.access.run_between_changes(catch_up))
 
-    def query(
-        self,
-        name: str,
-        payload: bytes | str = b"",
-        *,
-        timeout_seconds: float = 5.0,
-        endpoints: Iterable[str] | None = None,
-        where: Mapping[str, str] | None = None,
-    ) -> Answers:
-        """Send a query to every node, including this one.
-
-        Each node receives a ``Query`` from its ``events()`` and replies by calling ``answer``. Read the answers with
-        ``async for answer in g.query("disk free")`` in asyncio, or with ``for`` in a thread.
-
-        Args:
-            name: The name of the query, at most 256 bytes.
-            payload: Data for the recipients, at most 1024 bytes. A string is sent as UTF-8.
-            timeout_seconds: How long to wait for answers, at most 60 seconds.
-            endpoints: If given, only these endpoints (1 to 64) are queried, whether or not they appear to be alive.
-            where: If given, only nodes that publish all of these values (at most 8) are queried.
-
-        Returns:
-            An iterator over the answers. It ends when all live recipients have answered or the timeout expires. Its
-            ``unresponsive_peers`` attribute then lists the recipients that did not answer.
-
-        Raises:
-            PublishError: An argument exceeds its limit. The query was not sent.
-            ValueError: ``endpoints`` is empty, an endpoint or a key in ``where`` is invalid, or the timeout is NaN.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
-        recipients = () if endpoints is None else arguments.check_endpoints("endpoints", endpoints)
-        pairs = arguments.check_where(where)
-        timeout_ms = to_milliseconds(timeout_seconds)
-        query = Query(self.endpoint, name, payload, timeout_ms, recipients, pairs)
-        return self._loop.call(self._runner.send_query, query)
-
     # -- operations --------------------------------------------------------------------------------------------------
 
     def set_status(self, status: str) -> None:
@@ -564,8 +526,3 @@ class GossiperBase:
         """
         runner = self._runner
         return self._read(lambda engine: build_failure_detector_report(engine, runner.recorder, runner.clock()))
-
-
-def to_milliseconds(timeout_seconds: float) -> int:
-    """Convert a timeout to integer milliseconds. Very large values, including infinity, are capped."""
-    return round(1000 * arguments.check_number("timeout_seconds", timeout_seconds))

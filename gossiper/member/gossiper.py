@@ -16,31 +16,19 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
-from gossiper.core.dissemination.peer_views import VIEW_QUERY_NAME, decode_view
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
-from gossiper.core.effects import Broadcast, LeaveRequested, QueryResponseRequested, ShutdownRequested
+from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
-from gossiper.core.liveness.opinions import find_non_live_members
-from gossiper.core.messages import (
-    PROTOCOL_VERSION,
-    EchoReply,
-    EchoRequest,
-    Liveness,
-    Opinion,
-    PeerView,
-    Query,
-    Sender,
-    UserEvent,
-)
+from gossiper.core.messages import PROTOCOL_VERSION, EchoReply, EchoRequest, Liveness, Sender, UserEvent
 from gossiper.errors import DeliveryError, LifecycleError, PublishError, TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
-from gossiper.limits import QUERY_TIMEOUT_MS_MAX
 from gossiper.member import arguments
-from gossiper.member.base import GossiperBase, to_milliseconds
+from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
+from gossiper.member.peer_views import collect_opinions
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, is_forked
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
@@ -241,7 +229,7 @@ class AsyncGossiper(GossiperBase):
         A gossiper with its own thread is also stopped at interpreter exit.
 
         Raises:
-            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
+            DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
         await asyncio.shield(self._stop_after_jobs())  # The shutdown continues even if this call is cancelled.
 
@@ -410,27 +398,6 @@ class AsyncGossiper(GossiperBase):
         runner.execute(Broadcast(UserEvent(endpoint, name, payload)))
 
     @_in_protocol_loop
-    async def answer(self, query: Query, payload: bytes | str = b"") -> bool:
-        """Answer a query. Each query can be answered only once.
-
-        Args:
-            query: A query received from ``events()``.
-            payload: The answer, at most 1024 bytes. A string is sent as UTF-8.
-
-        Returns:
-            True if the answer was sent, or False if the query has expired or was already answered.
-
-        Raises:
-            PublishError: ``payload`` is too long. The query can still be answered.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        arguments.check_type("query", query, Query, "a Query from events()")
-        payload = arguments.check_payload(payload)
-        is_open = self._runner.engine.user_events.is_open(query, self._runner.clock().monotonic)
-        self._runner.execute(QueryResponseRequested(query, payload))
-        return is_open
-
-    @_in_protocol_loop
     async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
         """Leave the cluster permanently: notify all live peers, wait for them to confirm, and disable gossip.
 
@@ -443,7 +410,7 @@ class AsyncGossiper(GossiperBase):
             The live peers that confirmed the departure in time, and those that did not.
 
         Raises:
-            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The node has left.
+            DeliveryError: No peer acknowledged a broadcast or a published value. The node has left.
             LifecycleError: This node is not a member of the cluster.
             NotRunningError: The gossiper has not been started or is stopping.
         """
@@ -469,7 +436,7 @@ class AsyncGossiper(GossiperBase):
         """Mark this node as not serving and announce its shutdown. The process keeps running without gossip.
 
         Raises:
-            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. Gossip is disabled.
+            DeliveryError: No peer acknowledged a broadcast or a published value. Gossip is disabled.
             NotRunningError: Gossip is already disabled.
         """
         self.set_health(serving=False, reason="draining")
@@ -480,7 +447,7 @@ class AsyncGossiper(GossiperBase):
         """Announce a shutdown and stop gossiping until :meth:`enable_gossip` is called.
 
         Raises:
-            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. Gossip is disabled.
+            DeliveryError: No peer acknowledged a broadcast or a published value. Gossip is disabled.
             LifecycleError: This node is joining or has left, so gossip could not be enabled again.
             NotRunningError: The gossiper has not been started or is stopping.
         """
@@ -511,52 +478,6 @@ class AsyncGossiper(GossiperBase):
         return await self._runner.seeds.reload()
 
     @_in_protocol_loop
-    async def opinions(self, endpoint: str, *, timeout_seconds: float = 2.0) -> tuple[Opinion, ...]:
-        """Ask all other live peers for their view of an endpoint.
-
-        Args:
-            endpoint: The ``host:port`` to ask about.
-            timeout_seconds: How long to wait for answers, at most 60 seconds.
-
-        Returns:
-            One opinion per peer, sorted by peer. ``liveness`` is None for a peer that did not answer in time.
-
-        Raises:
-            PublishError: ``timeout_seconds`` is out of range.
-            ValueError: ``endpoint`` is not a valid ``host:port``.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        target = arguments.check_endpoint("endpoint", endpoint)
-        answers = self._runner.send_query(
-            Query(self.endpoint, "", timeout_ms=to_milliseconds(timeout_seconds), opinion_of=target)
-        )
-        opinions = [answer.opinion async for answer in answers if answer.opinion is not None and answer.peer != target]
-        return tuple(sorted([*opinions, *map(Opinion, answers.unresponsive_peers)], key=lambda opinion: opinion.peer))
-
-    @_in_protocol_loop
-    async def peer_views(self, *, timeout_seconds: float = 2.0) -> tuple[PeerView, ...]:
-        """Query every live peer for the members that it does not consider alive.
-
-        Processing each answer takes about 1 ms of CPU time on this node.
-
-        Args:
-            timeout_seconds: How long to wait for answers, at most 60 seconds.
-
-        Returns:
-            One view for each peer and one for this node, sorted by endpoint.
-
-        Raises:
-            PublishError: ``timeout_seconds`` is out of range.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        runner = self._runner
-        endpoints = [view.endpoint for view in self.members()]
-        views = [PeerView(self.endpoint, find_non_live_members(runner.engine.state, runner.engine.monitors))]
-        answers = runner.send_query(Query(self.endpoint, VIEW_QUERY_NAME, timeout_ms=to_milliseconds(timeout_seconds)))
-        views += [decode_view(answer.peer, answer.payload, endpoints) async for answer in answers]
-        return tuple(sorted([*views, *map(PeerView, answers.unresponsive_peers)], key=lambda view: view.peer))
-
-    @_in_protocol_loop
     async def explain(self, endpoint: str, *, timeout_seconds: float = 2.0) -> Explanation:
         """Explain why this node considers an endpoint UP or DOWN.
 
@@ -571,13 +492,11 @@ class AsyncGossiper(GossiperBase):
             The verdict, its reason and the supporting evidence.
 
         Raises:
-            ValueError: ``endpoint`` is malformed or matches several endpoints.
-            PublishError: ``timeout_seconds`` is out of range.
+            ValueError: ``endpoint`` is malformed or matches several endpoints, or ``timeout_seconds`` is not above 0.
             NotRunningError: The gossiper has not been started.
         """
         runner = self._runner
-        if not 0 < to_milliseconds(timeout_seconds) <= QUERY_TIMEOUT_MS_MAX:
-            raise PublishError(f"timeout_seconds must be positive and at most {QUERY_TIMEOUT_MS_MAX / 1000:g} s")
+        timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
         name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint))
         # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
         # timeout.
@@ -586,7 +505,7 @@ class AsyncGossiper(GossiperBase):
             return explanation
         probe = asyncio.create_task(self._probe(name, timeout_seconds))
         try:
-            opinions = () if runner.engine.stopped else await self.opinions(name, timeout_seconds=timeout_seconds)
+            opinions = await collect_opinions(runner, name, timeout_seconds)
             probe_result = await probe
         finally:
             probe.cancel()
@@ -619,7 +538,7 @@ class AsyncGossiper(GossiperBase):
             # Only a new connection attempt reports why the endpoint is unreachable.
             await self._runner.transport.disconnect(endpoint)
         try:
-            reply = await self._runner.transport.send(endpoint, request, timeout_seconds)
+            reply = await self._runner.call(endpoint, request, timeout_seconds)
         except TransportError as error:
             if error.reason == "refused" and error.retriable:
                 return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
@@ -731,7 +650,7 @@ class Gossiper(GossiperBase):
         announcement, and for event callbacks. It is idempotent.
 
         Raises:
-            DeliveryError: No peer acknowledged a broadcast, an answer or a published value. The gossiper has stopped.
+            DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
         check_not_forked()
         try:
@@ -810,14 +729,11 @@ class Gossiper(GossiperBase):
     wait_settled = _make_blocking(AsyncGossiper.wait_settled)
     publish = _make_blocking(AsyncGossiper.publish)
     broadcast = _make_blocking(AsyncGossiper.broadcast)
-    answer = _make_blocking(AsyncGossiper.answer)
     leave = _make_blocking(AsyncGossiper.leave)
     drain = _make_blocking(AsyncGossiper.drain)
     disable_gossip = _make_blocking(AsyncGossiper.disable_gossip)
     enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)
     reload_seeds = _make_blocking(AsyncGossiper.reload_seeds)
-    opinions = _make_blocking(AsyncGossiper.opinions)
-    peer_views = _make_blocking(AsyncGossiper.peer_views)
     explain = _make_blocking(AsyncGossiper.explain)
 
 

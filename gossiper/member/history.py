@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from gossiper.core.application_states import ABSENT_MEMBERS_KEY, ApplicationState
 from gossiper.core.events import Event, StateChanged
-from gossiper.core.messages import Query, UserEvent
+from gossiper.core.messages import UserEvent
 from gossiper.member.reports import event_to_dict
 
 #: The number of membership and leadership events that are kept.
 CLUSTER_EVENTS_MAX: Final = 200
-#: The number of published values, user events and queries that are kept. They have their own limit, so that a busy
+#: The number of published values and user events that are kept. They have their own limit, so that a busy
 #: application cannot push a failure out of the history.
 APPLICATION_EVENTS_MAX: Final = 50
 #: The number of keys that are kept of one change, and the length at which their values are truncated.
@@ -40,9 +40,9 @@ class EventHistory:
                 fields = {"event": "changed", "endpoint": event.endpoint, "values": values}
                 self.add(fields | {"omitted": len(keys) - len(values)}, is_from_application=True)
             return
-        # The payload of a user event or query is application data, which the page must not disclose.
+        # The payload of a user event is application data, which the page must not disclose.
         fields = {key: value for key, value in event_to_dict(event).items() if key != "payload"}
-        self.add(fields, is_from_application=isinstance(event, UserEvent | Query))
+        self.add(fields, is_from_application=isinstance(event, UserEvent))
 
     def add(self, fields: dict[str, Any], *, is_from_application: bool = False) -> None:
         """Record an entry with the current time and the next sequence number."""

@@ -23,7 +23,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.failure_detector import PhiAccrualFailureDetector, Seconds
-from gossiper.core.messages import Liveness, Query, Slots, UserEvent
+from gossiper.core.messages import Liveness, Slots, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder, measure_silences
@@ -154,8 +154,8 @@ def _compute_phi_rows(
 
 
 def log_event(event: Event) -> None:
-    """Log one line for an event. Frequent events, such as value changes and queries, are logged at debug level."""
-    if isinstance(event, StateChanged | UserEvent | Query | EventsMissed):
+    """Log one line for an event. Frequent events, such as value changes and user events, are logged at debug level."""
+    if isinstance(event, StateChanged | UserEvent | EventsMissed):
         logger.debug("%s", event)
         return
     if isinstance(event, LeaderChanged):

@@ -38,11 +38,8 @@ from gossiper.core.effects import (
     PersistGeneration,
     Publish,
     Published,
-    QueryFinished,
-    QueryRequested,
     ReplyReceived,
     RequestReceived,
-    ResponseReceived,
     RevocationsChanged,
     RoundDue,
     SeedsChanged,
@@ -59,7 +56,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Query, Reply, Request, Sender
+from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Reply, Request, Sender
 from gossiper.core.quarantine import round_seen_time
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
@@ -78,7 +75,7 @@ from gossiper.member.engine_access import EngineAccess
 from gossiper.member.persistence import MemberFiles, affects_saved_peers, collect_peer_states
 from gossiper.member.reports import log_event
 from gossiper.member.startup import Startup, StartupResult
-from gossiper.member.subscriptions import Answers, Subscriber
+from gossiper.member.subscriptions import Subscriber
 from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult, Seeds
@@ -180,9 +177,8 @@ class ProtocolRunner:
         self._losses: list[str] = []
         """Descriptions of what no peer acknowledged when gossip stopped, until a caller has been told."""
         self._last_ticket = 0
-        """The id of the latest publish or query request, which the engine returns along with the result."""
+        """The id of the latest publish request, which the engine returns along with the result."""
         self._pending_publishes: dict[int, asyncio.Future[int]] = {}
-        self._queries: dict[int, Answers] = {}
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
         """The Unix time of the last save of the peers, rounded to the hour, or 0 if they need to be saved again."""
@@ -287,8 +283,6 @@ class ProtocolRunner:
             self.running = False
             self._tasks = None
             self._fail_pending_publishes("the gossiper stopped before the values were published")
-            for answers in self._queries.values():
-                answers.end()
             for subscription in tuple(self.subscriptions.values()):
                 subscription.close()
             try:
@@ -357,14 +351,14 @@ class ProtocolRunner:
         earlier_tasks = set(self._send_tasks)
         self.dispatch(ShutdownRequested())
         announcements = self._send_tasks - earlier_tasks
-        user_events = self.engine.user_events
+        handover = self.engine.handover
         with suppress(TimeoutError):
             async with asyncio.timeout(self.config.shutdown_grace_seconds):
                 if announcements:
                     await asyncio.wait(announcements)
-                while self.engine.stopped and not user_events.is_idle:  # noqa: ASYNC110 - polls the engine
+                while self.engine.stopped and not handover.is_idle:  # noqa: ASYNC110 - polls the engine
                     await asyncio.sleep(DELIVERY_POLL_SECONDS)
-        if self.engine.stopped and (losses := user_events.finish()):
+        if self.engine.stopped and (losses := handover.finish()):
             self._losses += losses
             logger.warning("undelivered: no peer acknowledged %s", " and ".join(losses))
 
@@ -484,17 +478,6 @@ class ProtocolRunner:
         finally:
             self._pending_publishes.pop(ticket, None)
 
-    def send_query(self, query: Query) -> Answers:
-        """Send ``query`` and return an iterator over its answers."""
-        self._last_ticket += 1
-        answers = self._queries[self._last_ticket] = Answers()
-        try:
-            self.execute(QueryRequested(query, self._last_ticket))
-        except GossipError:
-            del self._queries[self._last_ticket]
-            raise
-        return answers
-
     def subscribe(self, subscription: Subscriber) -> None:
         """Deliver all future events to ``subscription`` until it is closed or garbage collected."""
         self.subscriptions[max(self.subscriptions, default=0) + 1] = subscription
@@ -586,10 +569,6 @@ class ProtocolRunner:
                 future = self._pending_publishes.pop(ticket, None)
                 if future is not None and not future.done():
                     future.set_result(version)
-            case ResponseReceived(ticket, answer):
-                self._queries[ticket].put(answer)
-            case QueryFinished(ticket, unresponsive_peers):
-                self._queries.pop(ticket).end(unresponsive_peers)
             case PersistGeneration(generation):
                 self._spawn(self._persist_generation(generation), name="persist generation")
             case Stop(reason):
@@ -650,6 +629,21 @@ class ProtocolRunner:
         return self.access.read(collect)
 
     # -- sending -----------------------------------------------------------------------------------------------------
+
+    async def call(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
+        """Send a request whose outcome the engine does not see.
+
+        Returns:
+            The reply of ``peer``.
+
+        Raises:
+            TransportError: The request failed or timed out.
+        """
+        try:
+            return await self.transport.send(peer, request, timeout_seconds)
+        finally:
+            # Otherwise the connection would never be closed as idle.
+            self._called_at[peer] = self.clock().monotonic
 
     def _send(self, peer: str, request: Request) -> None:
         request_key = (peer, type(request))

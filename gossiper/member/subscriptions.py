@@ -1,4 +1,4 @@
-"""Iterators over cluster events, watched values and query answers.
+"""Iterators over cluster events and watched values.
 
 Each iterator supports ``async for`` on any event loop and ``for`` in any thread. A slow consumer never blocks gossip.
 Instead, the oldest events are dropped and the consumer is notified of how many it missed.
@@ -22,7 +22,7 @@ from gossiper.core.events import (
     LeaderChanged,
     LocalStopped,
 )
-from gossiper.core.messages import Query, QueryAnswer, UserEvent
+from gossiper.core.messages import UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
 from gossiper.member.arguments import check_seconds
@@ -257,7 +257,7 @@ class Watch:
             self._queue_changes(event.endpoint, event.new)
         elif isinstance(event, EndpointForgotten):
             self._queue_changes(event.endpoint, None)
-        elif not isinstance(event, LeaderChanged | LocalStopped | UserEvent | Query):
+        elif not isinstance(event, LeaderChanged | LocalStopped | UserEvent):
             self._queue_changes(event.endpoint, event.new)
 
     def _resync(self) -> None:
@@ -275,33 +275,3 @@ class Watch:
         for key in sorted(previous_values.keys() | current_values.keys()):
             if current_values.get(key) != previous_values.get(key):
                 self._pending_updates.append(WatchedValue(endpoint, key, current_values.get(key)))
-
-
-class Answers(_Queue[QueryAnswer]):
-    """An iterator that yields the answers to one query as they arrive.
-
-    It ends when all recipients have answered or the timeout expires, and does not need to be closed.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.unresponsive_peers: tuple[str, ...] = ()
-        """The recipients that did not answer, in sorted order. It is empty until the query has finished."""
-
-    def put(self, answer: QueryAnswer) -> None:
-        """Queue an answer. Only the gossiper calls this method.
-
-        Args:
-            answer: The answer of one recipient.
-        """
-        self._items.append(answer)
-        self._wake_consumer()
-
-    def end(self, unresponsive_peers: tuple[str, ...] = ()) -> None:
-        """Mark the query as finished. Queued answers can still be read. Only the gossiper calls this method.
-
-        Args:
-            unresponsive_peers: The recipients that did not answer.
-        """
-        self.unresponsive_peers = unresponsive_peers
-        self.close()

@@ -56,11 +56,11 @@ _METHOD_BY_KIND: Final = {
     "rumour": "Spread",
     "farewell": "Depart",
     "removal": "Remove",
-    "query_response": "Respond",
     "echo_request": "Echo",
     "indirect_echo_request": "IndirectEcho",
     "indirect_echo_ack": "ConfirmEcho",
     "suspicion": "Suspect",
+    "view_request": "GetView",
 }
 _WATCH_METHOD: Final = "Watch"
 

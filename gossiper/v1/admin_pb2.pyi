@@ -944,7 +944,7 @@ Global___WaitSettledResponse: _TypeAlias = WaitSettledResponse  # noqa: Y015
 
 @_typing.final
 class BroadcastRequest(_message.Message):
-    """The size limits are the same as for UserEvent and QueryTerms in gossip.proto."""
+    """The size limits are the same as for UserEvent in gossip.proto."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -985,95 +985,6 @@ class BroadcastResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BroadcastResponse: _TypeAlias = BroadcastResponse  # noqa: Y015
-
-@_typing.final
-class AskAllRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    PAYLOAD_FIELD_NUMBER: _builtins.int
-    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
-    ENDPOINTS_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    payload: _builtins.bytes
-    timeout_seconds: _builtins.float
-    """How long to wait for answers. Must be above 0 and at most 60."""
-    key: _builtins.str
-    """If `key` is set, only nodes that publish `value` as their application state `key` are queried."""
-    value: _builtins.str
-    @_builtins.property
-    def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The endpoints to query. If empty, all nodes are queried."""
-
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        payload: _builtins.bytes = ...,
-        timeout_seconds: _builtins.float = ...,
-        endpoints: _abc.Iterable[_builtins.str] | None = ...,
-        key: _builtins.str = ...,
-        value: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "key", b"key", "name", b"name", "payload", b"payload", "timeout_seconds", b"timeout_seconds", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AskAllRequest: _TypeAlias = AskAllRequest  # noqa: Y015
-
-@_typing.final
-class AskAllResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ANSWERS_FIELD_NUMBER: _builtins.int
-    UNRESPONSIVE_PEERS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointAnswer]:
-        """The answers, sorted by endpoint."""
-
-    @_builtins.property
-    def unresponsive_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The recipients that did not answer in time."""
-
-    def __init__(
-        self,
-        *,
-        answers: _abc.Iterable[Global___EndpointAnswer] | None = ...,
-        unresponsive_peers: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "unresponsive_peers", b"unresponsive_peers"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AskAllResponse: _TypeAlias = AskAllResponse  # noqa: Y015
-
-@_typing.final
-class EndpointAnswer(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ENDPOINT_FIELD_NUMBER: _builtins.int
-    PAYLOAD_FIELD_NUMBER: _builtins.int
-    endpoint: _builtins.str
-    payload: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        endpoint: _builtins.str = ...,
-        payload: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "payload", b"payload"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EndpointAnswer: _TypeAlias = EndpointAnswer  # noqa: Y015
 
 @_typing.final
 class ExplainRequest(_message.Message):

@@ -119,11 +119,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.FromString,
                 _registered_method=True)
-        self.AskAll = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/AskAll',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.AskAllRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.AskAllResponse.FromString,
-                _registered_method=True)
 
 
 class GossipAdminServiceServicer(object):
@@ -156,7 +151,7 @@ class GossipAdminServiceServicer(object):
 
     def Explain(self, request, context):
         """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
-        queries live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
+        asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -250,13 +245,6 @@ class GossipAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AskAll(self, request, context):
-        """Sends a query to the application on all or selected nodes, and waits for the answers.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_GossipAdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -344,11 +332,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.Broadcast,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.SerializeToString,
-            ),
-            'AskAll': grpc.unary_unary_rpc_method_handler(
-                    servicer.AskAll,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.AskAllRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.AskAllResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -810,33 +793,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/Broadcast',
             gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.BroadcastResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AskAll(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/AskAll',
-            gossiper_dot_v1_dot_admin__pb2.AskAllRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.AskAllResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,7 +38,7 @@ class GossipAdminServiceStub:
     GetSeeds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSeedsRequest, _admin_pb2.GetSeedsResponse]
     Explain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
-    queries live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
+    asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
     """
     GetRevocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetRevocationsRequest, _admin_pb2.GetRevocationsResponse]
     """Returns the node's revocation lists, and the certificate and the revocation state of every member."""
@@ -69,8 +69,6 @@ class GossipAdminServiceStub:
     """Waits until the known endpoints and their liveness stop changing."""
     Broadcast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]
     """Sends a user event to the application on every node."""
-    AskAll: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AskAllRequest, _admin_pb2.AskAllResponse]
-    """Sends a query to the application on all or selected nodes, and waits for the answers."""
 
 @_typing.type_check_only
 class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
@@ -82,7 +80,7 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     GetSeeds: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSeedsRequest, _admin_pb2.GetSeedsResponse]  # type: ignore[assignment]
     Explain: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]  # type: ignore[assignment]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
-    queries live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
+    asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
     """
     GetRevocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetRevocationsRequest, _admin_pb2.GetRevocationsResponse]  # type: ignore[assignment]
     """Returns the node's revocation lists, and the certificate and the revocation state of every member."""
@@ -113,8 +111,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Waits until the known endpoints and their liveness stop changing."""
     Broadcast: _aio.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]  # type: ignore[assignment]
     """Sends a user event to the application on every node."""
-    AskAll: _aio.UnaryUnaryMultiCallable[_admin_pb2.AskAllRequest, _admin_pb2.AskAllResponse]  # type: ignore[assignment]
-    """Sends a query to the application on all or selected nodes, and waits for the answers."""
 
 class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -153,7 +149,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ExplainResponse, _abc.Awaitable[_admin_pb2.ExplainResponse]]:
         """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
-        queries live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
+        asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
         """
 
     @_abc_1.abstractmethod
@@ -256,13 +252,5 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.BroadcastResponse, _abc.Awaitable[_admin_pb2.BroadcastResponse]]:
         """Sends a user event to the application on every node."""
-
-    @_abc_1.abstractmethod
-    def AskAll(
-        self,
-        request: _admin_pb2.AskAllRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.AskAllResponse, _abc.Awaitable[_admin_pb2.AskAllResponse]]:
-        """Sends a query to the application on all or selected nodes, and waits for the answers."""
 
 def add_GossipAdminServiceServicer_to_server(servicer: GossipAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -476,7 +476,7 @@ class Rumour(_message.Message):
     def convictions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Conviction]: ...
     @_builtins.property
     def user_events(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserEvent]:
-        """The application's events and queries."""
+        """The application's events."""
 
     @_builtins.property
     def partial_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartialState]: ...
@@ -596,37 +596,8 @@ class Removal(_message.Message):
 Global___Removal: _TypeAlias = Removal  # noqa: Y015
 
 @_typing.final
-class QueryResponse(_message.Message):
-    """The sender's answers to queries of the receiver."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SENDER_FIELD_NUMBER: _builtins.int
-    ANSWERS_FIELD_NUMBER: _builtins.int
-    RECEIVER_FIELD_NUMBER: _builtins.int
-    receiver: _builtins.str
-    @_builtins.property
-    def sender(self) -> Global___Sender: ...
-    @_builtins.property
-    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryAnswer]: ...
-    def __init__(
-        self,
-        *,
-        sender: Global___Sender | None = ...,
-        answers: _abc.Iterable[Global___QueryAnswer] | None = ...,
-        receiver: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QueryResponse: _TypeAlias = QueryResponse  # noqa: Y015
-
-@_typing.final
 class UserEvent(_message.Message):
-    """An event that an application broadcasts to all nodes, or a query if `query` is set. It is identified by
+    """An event that an application broadcasts to all nodes. It is identified by
     (endpoint, generation, lamport_time), and each node delivers it at most once.
     """
 
@@ -637,18 +608,14 @@ class UserEvent(_message.Message):
     LAMPORT_TIME_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
-    QUERY_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     """The endpoint and generation of the originating node."""
     generation: _builtins.int
     lamport_time: _builtins.int
-    """A Lamport timestamp, higher than that of every user event and query that the originating node had received."""
+    """A Lamport timestamp, higher than that of every user event that the originating node had received."""
     name: _builtins.str
-    """The name of the event or query. It is empty only if the query sets `opinion_of`."""
     payload: _builtins.bytes
-    @_builtins.property
-    def query(self) -> Global___QueryTerms: ...
     @_builtins.property
     def proof(self) -> Global___EventProof:
         """Set if the originating node uses TLS. Nodes forward it unchanged."""
@@ -661,12 +628,11 @@ class UserEvent(_message.Message):
         lamport_time: _builtins.int = ...,
         name: _builtins.str = ...,
         payload: _builtins.bytes = ...,
-        query: Global___QueryTerms | None = ...,
         proof: Global___EventProof | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof", "query", b"query"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload", "proof", b"proof", "query", b"query"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload", "proof", b"proof"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -707,78 +673,83 @@ class EventProof(_message.Message):
 Global___EventProof: _TypeAlias = EventProof  # noqa: Y015
 
 @_typing.final
-class QueryTerms(_message.Message):
-    """The parameters that turn a UserEvent into a query."""
-
+class ViewRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
-    ENDPOINTS_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    VALUES_FIELD_NUMBER: _builtins.int
-    OPINION_OF_FIELD_NUMBER: _builtins.int
-    timeout_ms: _builtins.int
-    """How long a node has to reply after it receives the query."""
-    opinion_of: _builtins.str
-    """If set, the query asks for the receiver's Opinion of this endpoint. The gossiper replies, not the application."""
+    SENDER_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    endpoint: _builtins.str
+    """The endpoint to ask about. If it is empty, the request is about all members."""
     @_builtins.property
-    def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes that should reply, or all nodes if empty."""
-
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Only nodes that publish each key with the value at the same index reply. A missing value is an empty string."""
-
-    @_builtins.property
-    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def sender(self) -> Global___Sender: ...
     def __init__(
         self,
         *,
-        timeout_ms: _builtins.int = ...,
-        endpoints: _abc.Iterable[_builtins.str] | None = ...,
-        keys: _abc.Iterable[_builtins.str] | None = ...,
-        values: _abc.Iterable[_builtins.str] | None = ...,
-        opinion_of: _builtins.str = ...,
+        sender: Global___Sender | None = ...,
+        endpoint: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "sender", b"sender"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ViewRequest: _TypeAlias = ViewRequest  # noqa: Y015
+
+@_typing.final
+class ViewReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENDER_FIELD_NUMBER: _builtins.int
+    OPINION_FIELD_NUMBER: _builtins.int
+    NOT_ALIVE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sender(self) -> Global___Sender: ...
+    @_builtins.property
+    def opinion(self) -> Global___Opinion:
+        """Set if the request named an endpoint."""
+
+    @_builtins.property
+    def not_alive(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberLiveness]:
+        """If the request was about all members, those that the sender does not consider alive or gets no reply from."""
+
+    def __init__(
+        self,
+        *,
+        sender: Global___Sender | None = ...,
+        opinion: Global___Opinion | None = ...,
+        not_alive: _abc.Iterable[Global___MemberLiveness] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["opinion", b"opinion", "sender", b"sender"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["not_alive", b"not_alive", "opinion", b"opinion", "sender", b"sender"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ViewReply: _TypeAlias = ViewReply  # noqa: Y015
+
+@_typing.final
+class MemberLiveness(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    LIVENESS_FIELD_NUMBER: _builtins.int
+    endpoint: _builtins.str
+    liveness: _builtins.str
+    """As in Opinion."""
+    def __init__(
+        self,
+        *,
+        endpoint: _builtins.str = ...,
+        liveness: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "keys", b"keys", "opinion_of", b"opinion_of", "timeout_ms", b"timeout_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "liveness", b"liveness"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___QueryTerms: _TypeAlias = QueryTerms  # noqa: Y015
-
-@_typing.final
-class QueryAnswer(_message.Message):
-    """The reply to a query. It is sent directly to the node that issued the query."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    GENERATION_FIELD_NUMBER: _builtins.int
-    LAMPORT_TIME_FIELD_NUMBER: _builtins.int
-    PAYLOAD_FIELD_NUMBER: _builtins.int
-    OPINION_FIELD_NUMBER: _builtins.int
-    generation: _builtins.int
-    """The generation and Lamport time that identify the query."""
-    lamport_time: _builtins.int
-    payload: _builtins.bytes
-    @_builtins.property
-    def opinion(self) -> Global___Opinion: ...
-    def __init__(
-        self,
-        *,
-        generation: _builtins.int = ...,
-        lamport_time: _builtins.int = ...,
-        payload: _builtins.bytes = ...,
-        opinion: Global___Opinion | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["opinion", b"opinion"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "lamport_time", b"lamport_time", "opinion", b"opinion", "payload", b"payload"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QueryAnswer: _TypeAlias = QueryAnswer  # noqa: Y015
+Global___MemberLiveness: _TypeAlias = MemberLiveness  # noqa: Y015
 
 @_typing.final
 class Opinion(_message.Message):

@@ -59,11 +59,6 @@ class GossipServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_gossip__pb2.Removal.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
                 _registered_method=True)
-        self.Respond = channel.unary_unary(
-                '/gossiper.v1.GossipService/Respond',
-                request_serializer=gossiper_dot_v1_dot_gossip__pb2.QueryResponse.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
-                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/gossiper.v1.GossipService/Watch',
                 request_serializer=gossiper_dot_v1_dot_gossip__pb2.WatchRequest.SerializeToString,
@@ -88,6 +83,11 @@ class GossipServiceStub(object):
                 '/gossiper.v1.GossipService/Suspect',
                 request_serializer=gossiper_dot_v1_dot_gossip__pb2.Suspicion.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+                _registered_method=True)
+        self.GetView = channel.unary_unary(
+                '/gossiper.v1.GossipService/GetView',
+                request_serializer=gossiper_dot_v1_dot_gossip__pb2.ViewRequest.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_gossip__pb2.ViewReply.FromString,
                 _registered_method=True)
 
 
@@ -124,13 +124,6 @@ class GossipServiceServicer(object):
 
     def Remove(self, request, context):
         """Notifies the receiver that an operator has removed it.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Respond(self, request, context):
-        """Delivers answers to queries of the receiver.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -173,6 +166,13 @@ class GossipServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetView(self, request, context):
+        """Returns how the receiver sees other members, for nodetool why and the status page.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_GossipServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -201,11 +201,6 @@ def add_GossipServiceServicer_to_server(servicer, server):
                     request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Removal.FromString,
                     response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
             ),
-            'Respond': grpc.unary_unary_rpc_method_handler(
-                    servicer.Respond,
-                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.QueryResponse.FromString,
-                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
-            ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
                     request_deserializer=gossiper_dot_v1_dot_gossip__pb2.WatchRequest.FromString,
@@ -230,6 +225,11 @@ def add_GossipServiceServicer_to_server(servicer, server):
                     servicer.Suspect,
                     request_deserializer=gossiper_dot_v1_dot_gossip__pb2.Suspicion.FromString,
                     response_serializer=gossiper_dot_v1_dot_gossip__pb2.Receipt.SerializeToString,
+            ),
+            'GetView': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetView,
+                    request_deserializer=gossiper_dot_v1_dot_gossip__pb2.ViewRequest.FromString,
+                    response_serializer=gossiper_dot_v1_dot_gossip__pb2.ViewReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -378,33 +378,6 @@ class GossipService(object):
             _registered_method=True)
 
     @staticmethod
-    def Respond(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipService/Respond',
-            gossiper_dot_v1_dot_gossip__pb2.QueryResponse.SerializeToString,
-            gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Watch(request,
             target,
             options=(),
@@ -529,6 +502,33 @@ class GossipService(object):
             '/gossiper.v1.GossipService/Suspect',
             gossiper_dot_v1_dot_gossip__pb2.Suspicion.SerializeToString,
             gossiper_dot_v1_dot_gossip__pb2.Receipt.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetView(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipService/GetView',
+            gossiper_dot_v1_dot_gossip__pb2.ViewRequest.SerializeToString,
+            gossiper_dot_v1_dot_gossip__pb2.ViewReply.FromString,
             options,
             channel_credentials,
             insecure,

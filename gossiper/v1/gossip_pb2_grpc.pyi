@@ -53,8 +53,6 @@ class GossipServiceStub:
     """Announces that the sender is shutting down or has left."""
     Remove: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.Removal, _gossip_pb2.Receipt]
     """Notifies the receiver that an operator has removed it."""
-    Respond: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.QueryResponse, _gossip_pb2.Receipt]
-    """Delivers answers to queries of the receiver."""
     Watch: _grpc.UnaryStreamMultiCallable[_gossip_pb2.WatchRequest, _gossip_pb2.Heartbeat]
     """Streams the current heartbeat and the next `count` ones. The stream ends early if the receiver stops, or if it
     needs the slot for a newer stream.
@@ -69,6 +67,8 @@ class GossipServiceStub:
     """Reports that a target of an indirect probe has replied."""
     Suspect: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.Suspicion, _gossip_pb2.Receipt]
     """Reports that targets of an indirect probe have not replied in time."""
+    GetView: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.ViewRequest, _gossip_pb2.ViewReply]
+    """Returns how the receiver sees other members, for nodetool why and the status page."""
 
 @_typing.type_check_only
 class GossipServiceAsyncStub(GossipServiceStub):
@@ -83,8 +83,6 @@ class GossipServiceAsyncStub(GossipServiceStub):
     """Announces that the sender is shutting down or has left."""
     Remove: _aio.UnaryUnaryMultiCallable[_gossip_pb2.Removal, _gossip_pb2.Receipt]  # type: ignore[assignment]
     """Notifies the receiver that an operator has removed it."""
-    Respond: _aio.UnaryUnaryMultiCallable[_gossip_pb2.QueryResponse, _gossip_pb2.Receipt]  # type: ignore[assignment]
-    """Delivers answers to queries of the receiver."""
     Watch: _aio.UnaryStreamMultiCallable[_gossip_pb2.WatchRequest, _gossip_pb2.Heartbeat]  # type: ignore[assignment]
     """Streams the current heartbeat and the next `count` ones. The stream ends early if the receiver stops, or if it
     needs the slot for a newer stream.
@@ -99,6 +97,8 @@ class GossipServiceAsyncStub(GossipServiceStub):
     """Reports that a target of an indirect probe has replied."""
     Suspect: _aio.UnaryUnaryMultiCallable[_gossip_pb2.Suspicion, _gossip_pb2.Receipt]  # type: ignore[assignment]
     """Reports that targets of an indirect probe have not replied in time."""
+    GetView: _aio.UnaryUnaryMultiCallable[_gossip_pb2.ViewRequest, _gossip_pb2.ViewReply]  # type: ignore[assignment]
+    """Returns how the receiver sees other members, for nodetool why and the status page."""
 
 class GossipServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -140,14 +140,6 @@ class GossipServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_gossip_pb2.Receipt, _abc.Awaitable[_gossip_pb2.Receipt]]:
         """Notifies the receiver that an operator has removed it."""
-
-    @_abc_1.abstractmethod
-    def Respond(
-        self,
-        request: _gossip_pb2.QueryResponse,
-        context: _ServicerContext,
-    ) -> _typing.Union[_gossip_pb2.Receipt, _abc.Awaitable[_gossip_pb2.Receipt]]:
-        """Delivers answers to queries of the receiver."""
 
     @_abc_1.abstractmethod
     def Watch(
@@ -192,6 +184,14 @@ class GossipServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_gossip_pb2.Receipt, _abc.Awaitable[_gossip_pb2.Receipt]]:
         """Reports that targets of an indirect probe have not replied in time."""
+
+    @_abc_1.abstractmethod
+    def GetView(
+        self,
+        request: _gossip_pb2.ViewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_gossip_pb2.ViewReply, _abc.Awaitable[_gossip_pb2.ViewReply]]:
+        """Returns how the receiver sees other members, for nodetool why and the status page."""
 
 def add_GossipServiceServicer_to_server(servicer: GossipServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

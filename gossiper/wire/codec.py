@@ -44,7 +44,6 @@ from gossiper.core.messages import (
     Int64Column,
     Message,
     PartialState,
-    QueryResponse,
     Receipt,
     Removal,
     Reply,
@@ -54,6 +53,8 @@ from gossiper.core.messages import (
     SilentMember,
     Suspicion,
     VersionedValue,
+    ViewReply,
+    ViewRequest,
     WatchRequest,
 )
 from gossiper.core.protocol import check_protocol_version
@@ -67,7 +68,8 @@ from gossiper.wire.compact import (
     encode_compact_digests,
     encode_compact_reply,
 )
-from gossiper.wire.user_events import decode_query_replies, decode_user_events, encode_query_reply, encode_user_event
+from gossiper.wire.user_events import decode_user_events, encode_user_event
+from gossiper.wire.views import decode_view_reply, encode_view_reply
 from peerkit.rpc.safe_parse import parse
 
 #: The label of each message type in metrics and logs.
@@ -78,7 +80,6 @@ KINDS: Final[dict[type[Message], str]] = {
     Rumour: "rumour",
     Farewell: "farewell",
     Removal: "removal",
-    QueryResponse: "query_response",
     Receipt: "receipt",
     WatchRequest: "watch",
     Heartbeat: "heartbeat",
@@ -87,6 +88,8 @@ KINDS: Final[dict[type[Message], str]] = {
     IndirectEchoRequest: "indirect_echo_request",
     IndirectEchoAck: "indirect_echo_ack",
     Suspicion: "suspicion",
+    ViewRequest: "view_request",
+    ViewReply: "view_reply",
 }
 
 
@@ -121,8 +124,12 @@ def encode(message: Message) -> bytes:
         wire = gossip_pb2.Receipt(updated_count=message.updated_count)
     elif isinstance(message, GossipDigestSyn | GossipDigestAck | GossipDigestAck2):
         wire = _encode_exchange_message(message)
-    elif isinstance(message, Rumour | Farewell | Removal | QueryResponse):
+    elif isinstance(message, Rumour | Farewell | Removal):
         wire = _encode_push_message(message)
+    elif isinstance(message, ViewRequest):
+        wire = gossip_pb2.ViewRequest(sender=_encode_sender(message.sender), endpoint=message.endpoint)
+    elif isinstance(message, ViewReply):
+        wire = encode_view_reply(_encode_sender(message.sender), message)
     else:
         wire = _encode_liveness_message(message)
     return wire.SerializeToString(deterministic=True)
@@ -167,7 +174,7 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
             )
 
 
-def _encode_push_message(message: Rumour | Farewell | Removal | QueryResponse) -> ProtobufMessage:
+def _encode_push_message(message: Rumour | Farewell | Removal) -> ProtobufMessage:
     sender, receiver = _encode_sender(message.sender), message.receiver
     match message:
         case Rumour():
@@ -184,9 +191,6 @@ def _encode_push_message(message: Rumour | Farewell | Removal | QueryResponse) -
             return gossip_pb2.Farewell(sender=sender, state=_encode_state(message.state), receiver=receiver)
         case Removal():
             return gossip_pb2.Removal(sender=sender, state=_encode_state(message.state), receiver=receiver)
-        case QueryResponse():
-            answers = map(encode_query_reply, message.answers)
-            return gossip_pb2.QueryResponse(sender=sender, answers=answers, receiver=receiver)
 
 
 def _encode_liveness_message(
@@ -389,12 +393,6 @@ def _decode_removal(data: bytes) -> Removal:
     return Removal(_decode_sender(wire), _decode_states([wire.state])[0], _decode_receiver(wire))
 
 
-def _decode_query_response(data: bytes) -> QueryResponse:
-    wire = _parse(gossip_pb2.QueryResponse, data)
-    sender = _decode_sender(wire)
-    return QueryResponse(sender, decode_query_replies(sender.endpoint, wire.answers), _decode_receiver(wire))
-
-
 def _decode_watch_request(data: bytes) -> WatchRequest:
     wire = _parse(gossip_pb2.WatchRequest, data)
     return WatchRequest(
@@ -431,6 +429,11 @@ def _decode_suspicion(data: bytes) -> Suspicion:
     return Suspicion(_decode_sender(wire), _decode_silent_members("suspects", wire.suspects))
 
 
+def _decode_view_request(data: bytes) -> ViewRequest:
+    wire = _parse(gossip_pb2.ViewRequest, data)
+    return ViewRequest(_decode_sender(wire), check_endpoint(wire.endpoint) if wire.endpoint else "")
+
+
 #: The decoder for each kind of request.
 DECODERS: Final[dict[str, Callable[[bytes], Request]]] = {
     "syn": decode_syn,
@@ -438,12 +441,12 @@ DECODERS: Final[dict[str, Callable[[bytes], Request]]] = {
     "rumour": _decode_rumour,
     "farewell": _decode_farewell,
     "removal": _decode_removal,
-    "query_response": _decode_query_response,
     "watch": _decode_watch_request,
     "echo_request": decode_echo_request,
     "indirect_echo_request": decode_indirect_echo_request,
     "indirect_echo_ack": _decode_indirect_echo_ack,
     "suspicion": _decode_suspicion,
+    "view_request": _decode_view_request,
 }
 
 
@@ -456,6 +459,9 @@ def decode_reply_to(request: Request, data: bytes) -> Reply:
             return decode_ack(data, request.compact)
         case EchoRequest():
             return EchoReply(*_decode_heartbeat_fields(_parse(gossip_pb2.EchoReply, data)))
+        case ViewRequest():
+            wire = _parse(gossip_pb2.ViewReply, data)
+            return decode_view_reply(_decode_sender(wire), wire)
         case _:
             updated_count = _parse(gossip_pb2.Receipt, data).updated_count
             return Receipt(_check_range("the number of updated states", updated_count, 0, limits.ENDPOINTS_MAX))

@@ -1,4 +1,4 @@
-"""Signs user events and queries, and decides who may sign for which origin.
+"""Signs user events, and decides who may sign for which origin.
 
 An event carries its signer's certificate. A receiver can therefore verify it without the origin's state, which may not
 have arrived yet, and regardless of whether the origin has renewed its certificate since.
@@ -9,19 +9,19 @@ from __future__ import annotations
 import json
 
 from gossiper.core.endpoints import parse_endpoint
-from gossiper.core.messages import EventProof, EventVerification, Query, UserEvent
+from gossiper.core.messages import EventProof, EventVerification, UserEvent
 from peerkit.tls.credentials import Tls
 from peerkit.tls.signatures import SignatureError, sign, verify_signature
 
 _PURPOSE = "user event"
 
 
-def sign_event(tls: Tls, event: UserEvent | Query, host_id: str, expires_at_ms: int) -> EventProof:
+def sign_event(tls: Tls, event: UserEvent, host_id: str, expires_at_ms: int) -> EventProof:
     """Return the proof that the node with ``host_id`` has sent ``event``."""
     return EventProof(host_id, expires_at_ms, *sign(tls, _PURPOSE, _serialize(event, host_id, expires_at_ms)))
 
 
-def verify_event(tls: Tls, event: UserEvent | Query, holder_id: str | None) -> EventVerification:
+def verify_event(tls: Tls, event: UserEvent, holder_id: str | None) -> EventVerification:
     """Verify the proof of ``event``, as described in ``Signatures.verify_event``."""
     proof = event.proof
     if tls.optional:
@@ -42,8 +42,7 @@ def verify_event(tls: Tls, event: UserEvent | Query, holder_id: str | None) -> E
     return EventVerification(signer=signer.uri)
 
 
-def _serialize(event: UserEvent | Query, host_id: str, expires_at_ms: int) -> bytes:
+def _serialize(event: UserEvent, host_id: str, expires_at_ms: int) -> bytes:
     """Return the bytes that a signature covers, in addition to the cluster and the purpose."""
-    terms = (event.timeout_ms, event.endpoints, event.where, event.opinion_of) if isinstance(event, Query) else None
     origin = (event.endpoint, host_id, event.generation, event.lamport_time)
-    return json.dumps((*origin, expires_at_ms, event.name, event.payload.hex(), terms)).encode()
+    return json.dumps((*origin, expires_at_ms, event.name, event.payload.hex())).encode()

@@ -31,7 +31,6 @@ from gossiper.core.messages import (
     EventProof,
     EventVerification,
     Incumbent,
-    Query,
     UserEvent,
     VersionedValue,
 )
@@ -115,11 +114,11 @@ class StateSignatures:
             return f"the operator's order to {order} does not cover this removal"
         return ""
 
-    def sign_event(self, event: UserEvent | Query, host_id: str, expires_at_ms: int) -> EventProof:
+    def sign_event(self, event: UserEvent, host_id: str, expires_at_ms: int) -> EventProof:
         """Return the proof that this node, which has ``host_id``, has sent ``event``."""
         return sign_event(self._tls, event, host_id, expires_at_ms)
 
-    def verify_event(self, event: UserEvent | Query, holder_id: str | None) -> EventVerification:
+    def verify_event(self, event: UserEvent, holder_id: str | None) -> EventVerification:
         """Verify that the signer of ``event`` may use its endpoint, its host id, and ``holder_id`` if that is given."""
         return verify_event(self._tls, event, holder_id)
 

@@ -111,7 +111,6 @@ for _command in (
     gossip.reloadseeds,
     gossip.waitsettled,
     user_events.event,
-    user_events.query,
     topology.decommission,
     topology.cleanup,
     topology.recreate,

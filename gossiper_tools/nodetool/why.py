@@ -15,7 +15,7 @@ from peerkit.logs import escape_unprintable
 
 _VERDICT_COLORS: Final = {"UP": "green", "DOWN": "red"}
 _VERDICT_PATTERN: Final = re.compile(r"\b(UP|DOWN|SUSPECT|LEFT|REMOVED|UNKNOWN)\b")
-#: The time that the node spends querying its peers before it responds.
+#: The time that the node spends asking its peers before it responds.
 _EXPLAIN_WAIT_SECONDS: Final = 2.0
 #: The maximum width to request. COLUMNS can have any value, but the protobuf field has only 32 bits.
 _COLUMNS_MAX: Final = 10_000

@@ -78,11 +78,15 @@ def test_children_of_multiprocessing_form_a_cluster(programs: Programs, tmp_path
     assert_output_matches(OUTPUTS["python pool.py"], "\n".join(re.findall(r"(?m)^127\..*", parent.log)))
 
 
-def test_agent_receives_the_event_and_answers_the_query(open_page: OpenPage, eventually: Callable[..., None]) -> None:
+def test_agent_receives_the_event(open_page: OpenPage, eventually: Callable[..., None]) -> None:
     guide = open_page(PAGE)
     agent = guide.start("python agent.py")
-    guide.run("deploy.py", retry=True)
-    eventually(lambda: OUTPUTS["python agent.py"] in agent.output, "the agent has received the event")
+
+    def has_received_event() -> bool:
+        guide.run("deploy.py")  # An agent that is still starting misses the event.
+        return OUTPUTS["python agent.py"] in agent.output
+
+    eventually(has_received_event, "the agent has received the event")
 
 
 def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch) -> None:

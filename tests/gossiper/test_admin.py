@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from gossiper import AsyncGossiper, GossipConfig, Query, UserEvent
+from gossiper import AsyncGossiper, GossipConfig, UserEvent
 from gossiper.admin import (
     _LIVENESS_TO_PROTO,
     DRAINED_MESSAGE,
@@ -253,7 +253,7 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
 @pytest.mark.parametrize("seconds", [0.0, 3601.0, float("nan")])
 def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
     async def scenario(_: MemoryCluster, __: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication) -> None:
-        for method in ("Leave", "WaitSettled", "AskAll"):
+        for method in ("Leave", "WaitSettled"):
             code, details = await call_and_get_error(admin, method, timeout_seconds=seconds)
             assert code is INVALID
             assert all(part in details for part in ("timeout_seconds", "3600", f"got {seconds:g}"))
@@ -265,7 +265,7 @@ def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
 def test_disabling_and_enabling_gossip_is_idempotent() -> None:
     async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         assert [(await call(admin, "DisableGossip")).changed for _ in range(2)] == [True, False]
-        for method in ("Leave", "WaitSettled", "AskAll"):
+        for method in ("Leave", "WaitSettled"):
             assert await call_and_get_error(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_DISABLED_MESSAGE)
         responses = [await call(admin, "EnableGossip") for _ in range(2)]
         assert [answer.changed for answer in responses] == [True, False]
@@ -333,28 +333,20 @@ def test_reload_seeds_rereads_the_seed_file(tmp_path: Path) -> None:
     run(main())
 
 
-def test_broadcasts_and_queries_reach_the_applications() -> None:
+def test_broadcasts_reach_the_applications() -> None:
     async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         received: list[str] = []
 
         async def serve(node: AsyncGossiper) -> None:
             async for event in node.events():
                 if isinstance(event, UserEvent):
-                    received.append(f"{event.name} {event.payload!r}")
-                elif isinstance(event, Query):
-                    await node.answer(event, node.endpoint.encode())
+                    received.append(f"{event.name} {event.payload!r}")  # noqa: PERF401 - read while it grows
 
         serving = [asyncio.create_task(serve(node)) for node in nodes[:2]]
         await asyncio.sleep(0)
         await call(admin, "Broadcast", name="x", payload=b"y")
-        result = await call(admin, "AskAll", name="x", timeout_seconds=2)
-        assert [(answer.endpoint, answer.payload) for answer in result.answers] == [
-            (node.endpoint, node.endpoint.encode()) for node in nodes[:2]
-        ]
-        assert list(result.unresponsive_peers) == [nodes[2].endpoint]
+        await asyncio.sleep(2)
         assert received == ["x b'y'"] * 2
-        single_result = await call(admin, "AskAll", name="x", timeout_seconds=2, endpoints=[nodes[1].endpoint])
-        assert [answer.endpoint for answer in single_result.answers] == [nodes[1].endpoint]
         code, _details = await call_and_get_error(admin, "Broadcast", name="x", payload=bytes(1025))
         assert code is INVALID
         for task in serving:

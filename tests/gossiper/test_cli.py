@@ -26,7 +26,6 @@ from gossiper import (
     Event,
     EventsMissed,
     Liveness,
-    Query,
     StateChanged,
     UserEvent,
 )
@@ -212,7 +211,6 @@ def make_view(generation: int = 5, **states: str) -> EndpointView:
         ),
         (EventsMissed(7), "missed count=7"),
         (UserEvent(ENDPOINT, "deploy", b"v\xff"), "user_event 127.0.0.1:7001 name=deploy payload=v\\xff"),
-        (Query(ENDPOINT, "load"), "query 127.0.0.1:7001 name=load payload="),
     ],
 )
 def test_every_event_is_one_line(event: Event, line: str) -> None:

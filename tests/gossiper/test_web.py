@@ -13,8 +13,6 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import GossipConfig, Gossiper
-from gossiper.core.dissemination.peer_views import decode_view, encode_view
-from gossiper.core.messages import Liveness, PeerView
 from gossiper.member import history
 from gossiper.metrics import TEXTS
 from gossiper.web import WebPage, page
@@ -165,34 +163,6 @@ async def test_busy_application_cannot_push_a_failure_out_of_the_bounded_history
     for _ in range(history.CLUSTER_EVENTS_MAX):
         recorded.add({"event": "handoff"})
     assert len(recorded.list_events()) == history.CLUSTER_EVENTS_MAX + history.APPLICATION_EVENTS_MAX
-
-
-@cluster_of(5)
-async def test_peer_views_report_suspected_and_down_members(cluster: Members) -> None:
-    a, b, c, d, e = cluster.nodes
-    cluster.network.cut(b.endpoint, d.endpoint)
-    await cluster.crash(e)
-    await asyncio.sleep(10)
-    views = {view.peer: view.not_alive for view in await a.peer_views()}
-    crashed = {e.endpoint: Liveness.DOWN}
-    assert views == {
-        a.endpoint: crashed,
-        b.endpoint: crashed | {d.endpoint: Liveness.SUSPECT},
-        c.endpoint: crashed,
-        d.endpoint: crashed | {b.endpoint: Liveness.SUSPECT},
-    }
-
-
-@pytest.mark.parametrize("count", [0, 1, 500])
-def test_truncated_view_reports_the_omitted_count(count: int) -> None:
-    endpoints = [f"10.0.0.{number}:7000" for number in range(count)]
-    payload = encode_view(dict.fromkeys(endpoints, Liveness.DOWN))
-    view = decode_view("a:1", payload, endpoints)
-    assert len(payload) <= 1024
-    assert view.not_alive is not None
-    assert set(view.not_alive.values()) <= {Liveness.DOWN}
-    assert len(view.not_alive) + view.omitted_count == count
-    assert decode_view("a:1", b"\xff", endpoints) == PeerView("a:1", {}, 255)
 
 
 def test_every_series_is_documented() -> None:

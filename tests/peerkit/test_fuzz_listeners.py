@@ -218,9 +218,7 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
     endpoints = [gossiper.endpoint, "127.0.0.1:9"]
     generations = [gossiper.generation, gossiper.generation + 1, gossiper.generation + 86_000]
     return {
-        **dict.fromkeys(
-            ("endpoint", "observers", "owner", "coordinator", "target", "opinion_of", "endpoints"), endpoints
-        ),
+        **dict.fromkeys(("endpoint", "observers", "owner", "coordinator", "target", "endpoints"), endpoints),
         "cluster_name": ["test"],
         "protocol_version": [2],
         "version_min": [0],

@@ -12,11 +12,15 @@ from peerkit.rpc.safe_parse import FIELDS_MAX, count_fields, is_repeated, parse
 
 values = st.builds(pb.Value, key=st.text(max_size=3), version=st.integers(0, 2**64 - 1), value=st.text(max_size=200))
 states = st.builds(pb.EndpointState, endpoint=st.text(max_size=3), values=st.lists(values, max_size=3))
-queries = st.builds(pb.QueryTerms, endpoints=st.lists(st.text(max_size=3), max_size=3))
-events = st.builds(pb.UserEvent, payload=st.binary(max_size=9), query=st.none() | queries)
+events = st.builds(pb.UserEvent, payload=st.binary(max_size=9))
+convictions = st.lists(st.builds(pb.Conviction, observers=st.lists(st.text(max_size=3), max_size=3)), max_size=3)
 senders = st.none() | st.builds(pb.Sender, generation=st.integers(0, 2**64 - 1))
 messages = st.builds(
-    pb.Rumour, sender=senders, states=st.lists(states, max_size=4), user_events=st.lists(events, max_size=3)
+    pb.Rumour,
+    sender=senders,
+    states=st.lists(states, max_size=4),
+    user_events=st.lists(events, max_size=3),
+    convictions=convictions,
 )
 
 
@@ -51,7 +55,7 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
         (b"\x12\x80\x80\x04" + EMPTY_VALUE * 2**15) * 5,
         b"\x12\x02\x10\x01" * (FIELDS_MAX + 1),
         b"\x78\x00" * (FIELDS_MAX + 1),
-        pb.Rumour(user_events=[pb.UserEvent(query=pb.QueryTerms(endpoints=[""] * FIELDS_MAX))]).SerializeToString(),
+        pb.Rumour(convictions=[pb.Conviction(observers=[""] * FIELDS_MAX)]).SerializeToString(),
     ],
     ids=["empty states", "empty values", "short states", "unknown fields", "empty strings"],
 )

@@ -25,11 +25,8 @@ from gossiper.core.effects import (
     CandidacyRequested,
     Count,
     Publish,
-    QueryRequested,
-    QueryResponseRequested,
     ReplyReceived,
     RequestReceived,
-    ResponseReceived,
     Send,
     Stop,
     Warn,
@@ -45,9 +42,6 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     IndirectEchoAck,
     IndirectEchoRequest,
-    Query,
-    QueryAnswer,
-    QueryResponse,
     Receipt,
     Request,
     Rumour,
@@ -101,7 +95,7 @@ class SignedCluster(Cluster):
         sender = replace(request.sender, identity=self.get_tls(EVE).identity)
         return self.dispatch(target, RequestReceived(replace(request, sender=sender)))
 
-    def push_events(self, target: str, *events: UserEvent | Query, hops: int = 1) -> list[Any]:
+    def push_events(self, target: str, *events: UserEvent, hops: int = 1) -> list[Any]:
         return self.attack(target, Rumour(self.get_sender(), (), hops, user_events=events))
 
     def push_state(self, target: str, state: EndpointState) -> None:
@@ -117,12 +111,12 @@ class SignedCluster(Cluster):
         self.advance_time(0.5)
         return next(event for event in self.list_sent_events() if event.name == name)
 
-    def list_sent_events(self) -> list[UserEvent | Query]:
+    def list_sent_events(self) -> list[UserEvent]:
         requests = [effect.request for effect in self.effects if isinstance(effect, Send)]
         return [event for request in requests if isinstance(request, Rumour) for event in request.user_events]
 
     def list_names(self, endpoint: str) -> list[str]:
-        return [event.name for event in self.events[endpoint] if isinstance(event, UserEvent | Query)]
+        return [event.name for event in self.events[endpoint] if isinstance(event, UserEvent)]
 
     def count_rejections(self) -> Counter[str]:
         counts = (effect for effect in self.effects if isinstance(effect, Count) and "refused_entries" in effect.name)
@@ -158,17 +152,16 @@ def add_values(state: EndpointState, values: dict[str, VersionedValue], **change
     return replace(state, heartbeat=max(state.heartbeat, state.latest_tick))
 
 
-# -- user events and queries ------------------------------------------------------------------------------------------
+# -- user events ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", [UserEvent(VICTIM, "forged"), Query(VICTIM, "forged", timeout_ms=1000)])
 @pytest.mark.parametrize("ahead_seconds", [0, 80_000])
 @pytest.mark.parametrize("proof", ["none", "own host id", "victim's host id", "copied"])
 def test_forged_event_is_rejected_and_does_not_silence_its_victim(
-    cluster: SignedCluster, kind: UserEvent | Query, ahead_seconds: int, proof: str
+    cluster: SignedCluster, ahead_seconds: int, proof: str
 ) -> None:
     genuine_event = cluster.broadcast(VICTIM, "before")
-    event = replace(kind, generation=genuine_event.generation + ahead_seconds, lamport_time=5000)
+    event = UserEvent(VICTIM, "forged", generation=genuine_event.generation + ahead_seconds, lamport_time=5000)
     event = {
         "none": event,
         "own host id": cluster.sign(EVE, event),
@@ -185,15 +178,11 @@ def test_forged_event_is_rejected_and_does_not_silence_its_victim(
     assert cluster.count_rejections() == {"forged_event": 2}
 
 
-QUERY: Final = Query(VICTIM, "load", b"?", 1000, (A,), (("zone", "a"),), "", 5, 6)
+EVENT: Final = UserEvent(VICTIM, "load", b"?", 5, 6)
 CHANGES: Final = {
     "endpoint": UNKNOWN,
     "name": "other",
     "payload": b"!",
-    "timeout_ms": 1001,
-    "endpoints": (B,),
-    "where": (("zone", "b"),),
-    "opinion_of": B,
     "generation": 6,
     "lamport_time": 7,
 }
@@ -202,14 +191,13 @@ CHANGES: Final = {
 def test_event_signature_covers_every_field(cluster: SignedCluster) -> None:
     tls = cluster.get_tls(A)
     host_ids = [cluster.get_tls(VICTIM).identity.make_host_id(digit * 32) for digit in "12"]
-    query = cluster.sign(VICTIM, QUERY, host_ids[0])
-    assert verify_event(tls, query, None).signer == cluster.get_tls(VICTIM).identity.uri
-    assert {*CHANGES, "proof"} == {field.name for field in fields(Query)}
+    event = cluster.sign(VICTIM, EVENT, host_ids[0])
+    assert verify_event(tls, event, None).signer == cluster.get_tls(VICTIM).identity.uri
+    assert {*CHANGES, "proof"} == {field.name for field in fields(UserEvent)}
     for forgery in (
-        *(replace(query, **{name: value}) for name, value in CHANGES.items()),
-        replace(query, proof=replace(query.proof, host_id=host_ids[1])),
-        replace(query, proof=replace(query.proof, expires_at_ms=query.proof.expires_at_ms + 1)),
-        UserEvent(query.endpoint, query.name, query.payload, query.generation, query.lamport_time, query.proof),
+        *(replace(event, **{name: value}) for name, value in CHANGES.items()),
+        replace(event, proof=replace(event.proof, host_id=host_ids[1])),
+        replace(event, proof=replace(event.proof, expires_at_ms=event.proof.expires_at_ms + 1)),
     ):
         assert "signature" in verify_event(tls, forgery, None).error, forgery
 
@@ -372,9 +360,7 @@ def test_oversized_proof_is_rejected(field: str) -> None:
         codec.DECODERS["rumour"](codec.encode(Rumour(Sender("test", 2, A, 5), (), user_events=(event,))))
 
 
-async def test_events_and_queries_are_authenticated_over_real_connections(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_events_are_authenticated_over_real_connections(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = Authority(tmp_path)
     config = GossipConfig(cluster_name="shop", listen="127.0.0.1:0", interval_seconds=0.1, tls=authority.issue("a"))
     eve = Tls(authority.issue("eve"))
@@ -402,29 +388,20 @@ async def test_events_and_queries_are_authenticated_over_real_connections(
         assert eve.identity.uri in caplog.text
 
 
-# -- answers, votes and acknowledgments -------------------------------------------------------------------------------
+# -- votes and acknowledgments ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("generation_step", [None, -1, 0, 2])
-def test_member_cannot_answer_or_vote_in_the_name_of_another(
-    cluster: SignedCluster, generation_step: int | None
-) -> None:
-    cluster.dispatch(A, QueryRequested(Query(A, "load", timeout_ms=5000, endpoints=(VICTIM,)), 1))
-    cluster.advance_time(0.5)
-    (query,) = [event for event in cluster.events[VICTIM] if isinstance(event, Query)]
+def test_member_cannot_vote_in_the_name_of_another(cluster: SignedCluster, generation_step: int | None) -> None:
     generation = 0 if generation_step is None else cluster.engines[VICTIM].generation + generation_step
     sender, suspects = cluster.get_sender(VICTIM, generation), (SilentMember(B, cluster.engines[B].generation),)
     for request in (
-        QueryResponse(sender, (QueryAnswer(VICTIM, b"forged", query.generation, query.lamport_time),)),
         Suspicion(sender, suspects),
         IndirectEchoRequest(sender, suspects),
         IndirectEchoAck(sender, B, cluster.engines[B].generation, 1),
     ):
         with pytest.raises(PeerProtocolError, match="wrong_sender"):
             cluster.attack(A, request)
-    cluster.dispatch(VICTIM, QueryResponseRequested(query, b"genuine"))
-    cluster.advance_time(0.5)
-    assert [effect.answer.payload for effect in cluster.effects if isinstance(effect, ResponseReceived)] == [b"genuine"]
 
 
 @pytest.mark.parametrize("message", ["syn", "ack"])
@@ -610,15 +587,3 @@ def test_starting_node_does_not_adopt_peers_that_its_seed_invents(cluster: Signe
     result = shadow_round.decide(cluster.now)
     assert result is not None
     assert set(result.running_peers) == set(result.peers) == {EVE}
-
-
-def test_flood_of_queries_crowds_out_other_queries_until_it_times_out(
-    cluster: SignedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gossiper.core.dissemination.user_events.INCOMING_QUERIES_MAX", 2)
-    flood = Query(EVE, "flood", timeout_ms=2000, generation=cluster.engines[EVE].generation)
-    cluster.push_events(A, *(cluster.sign(EVE, replace(flood, lamport_time=time)) for time in (1, 2)))
-    for ticket, name in enumerate(("during", "after")):
-        cluster.dispatch(VICTIM, QueryRequested(Query(VICTIM, name, timeout_ms=500), ticket))
-        cluster.run(3)
-    assert cluster.list_names(A) == ["flood", "flood", "after"]

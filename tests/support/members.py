@@ -42,7 +42,6 @@ from gossiper import (
     GossipConfig,
     LeaderChanged,
     LocalStopped,
-    Query,
     StateChanged,
     UserEvent,
 )
@@ -287,7 +286,7 @@ def check_order(events: Iterable[Event], local_endpoint: str = "") -> None:
     alive: set[str] = set()
     departed_endpoints: set[str] = set()
     for event in events:
-        if isinstance(event, LeaderChanged | LocalStopped | EventsMissed | UserEvent | Query):
+        if isinstance(event, LeaderChanged | LocalStopped | EventsMissed | UserEvent):
             continue
         endpoint = event.endpoint
         if isinstance(event, EndpointForgotten) and endpoint not in generations and event.old.status in GONE_STATUSES:

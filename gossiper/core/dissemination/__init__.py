@@ -1,1 +1,1 @@
-"""Immediate dissemination of state changes, user events and queries, without waiting for a digest exchange."""
+"""Immediate dissemination of state changes and user events, without waiting for a digest exchange."""

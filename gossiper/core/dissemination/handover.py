@@ -21,7 +21,7 @@ from typing import Final
 from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import BATCH_SECONDS, TIMER_TOLERANCE_SECONDS, take_batch
 from gossiper.core.effects import Count, Effect, Send, Warn
-from gossiper.core.messages import Farewell, GossipDigestAck2, Query, Rumour, UserEvent
+from gossiper.core.messages import Farewell, GossipDigestAck2, Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
@@ -40,8 +40,8 @@ UNACKNOWLEDGED_EVENTS_MAX: Final = 256
 #: The reasons of a failed send which show that no member of this cluster is running at the address.
 ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, "refused", "wrong_receiver"})
 
-_Item = UserEvent | Query | None
-"""A user event, a query, or None for the local application states."""
+_Item = UserEvent | None
+"""A user event, or None for the local application states."""
 Push = GossipDigestAck2 | Rumour | Farewell
 """The requests that can carry an item."""
 
@@ -92,12 +92,12 @@ class Handover:
         """Whether nothing is left to deliver."""
         return not self._items
 
-    def add_event(self, event: UserEvent | Query, *, source: str = "", hops: int = 0) -> None:
+    def add_event(self, event: UserEvent, *, source: str = "", hops: int = 0) -> None:
         """Track an event that this node has received from ``source``, or has created if ``source`` is empty."""
-        if hops >= HOPS_MAX or (len(self._items) >= TRACKED_EVENTS_MAX and (source or isinstance(event, Query))):
+        if hops >= HOPS_MAX or (source and len(self._items) >= TRACKED_EVENTS_MAX):
             return
         self._add(event, hops + 1, {source, event.endpoint})
-        if not source and isinstance(event, UserEvent):  # a query reports its unresponsive peers itself
+        if not source:
             self._unacknowledged.add(event)
 
     def record_publish(self, version: int) -> None:
@@ -198,7 +198,8 @@ class Handover:
                 del self._items[item]
                 continue
             remaining_peers = (peer for peer in recipients if peer not in progress.settled_peers)
-            if next(remaining_peers, None) is None or now >= progress.added_at + _get_lifetime_seconds(item):
+            has_expired = item is not None and now >= progress.added_at + HANDOVER_SECONDS_MAX
+            if next(remaining_peers, None) is None or has_expired:
                 dropped_count += item is not None and item in self._unacknowledged and progress.had_recipients
                 self._unacknowledged.discard(item)
                 del self._items[item]
@@ -270,9 +271,3 @@ class Handover:
         self._unacknowledged.clear()
         self.due, self._is_closing, self._published_version = math.inf, False, None
         return [f"{event_count} broadcast(s)"] * bool(event_count) + ["the published values"] * (None in lost_items)
-
-
-def _get_lifetime_seconds(item: _Item) -> float:
-    if item is None:
-        return math.inf
-    return min(HANDOVER_SECONDS_MAX, item.timeout_ms / 1000) if isinstance(item, Query) else HANDOVER_SECONDS_MAX

@@ -1,4 +1,4 @@
-"""Replay windows, which ensure that a node accepts each user event and query at most once.
+"""Replay windows, which ensure that a node accepts each user event at most once.
 
 The last ``REPLAY_WINDOW`` Lamport times of each origin are remembered, and older events are dropped, as in RFC 4303,
 section 3.4.3. As there, a window is checked before a signature is verified, and advances only afterward.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from gossiper.core.messages import Query, UserEvent
+from gossiper.core.messages import UserEvent
 
 #: The size of the replay window, in Lamport times. It exceeds the number of events that are in flight concurrently.
 REPLAY_WINDOW: Final = 1024
@@ -37,7 +37,7 @@ class ReplayWindows:
         self._origins_by_signer: dict[str, dict[_Origin, None]] = {}
         """The origins of each signer, least recent first."""
 
-    def is_new(self, event: UserEvent | Query) -> bool:
+    def is_new(self, event: UserEvent) -> bool:
         """Return True if ``event`` has not been accepted, and is recent enough for that to be certain."""
         window = self._windows.get(_get_origin(event), _Window())
         if event.generation != window.generation:
@@ -45,7 +45,7 @@ class ReplayWindows:
         age = window.latest_time - event.lamport_time
         return age < 0 or (age < REPLAY_WINDOW and not window.bitmap >> age & 1)
 
-    def record(self, event: UserEvent | Query, signer: str = "") -> None:
+    def record(self, event: UserEvent, signer: str = "") -> None:
         """Record a new event. ``signer`` is the verified name of its certificate, or empty if it was not verified."""
         origin = _get_origin(event)
         generation, latest_time, bitmap, _ = self._remove(origin) if origin in self._windows else _Window()
@@ -69,5 +69,5 @@ class ReplayWindows:
         return window
 
 
-def _get_origin(event: UserEvent | Query) -> _Origin:
+def _get_origin(event: UserEvent) -> _Origin:
     return event.endpoint, "" if event.proof is None else event.proof.host_id

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 from gossiper.core.application_states import ApplicationState
@@ -34,7 +34,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.messages import Conviction, Query, Rumour, UserEvent
+from gossiper.core.messages import Conviction, Rumour, UserEvent
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 from gossiper.limits import HOPS_MAX, USER_EVENTS_BYTES_MAX
@@ -82,8 +82,8 @@ _EVENT_OVERHEAD_BYTES: Final = 64
 _TEXT_OVERHEAD_BYTES: Final = 4
 
 _T = TypeVar("_T")
-Update = str | UserEvent | Query
-"""The subject of a rumour: an endpoint whose application states or verdict changed, a user event or a query."""
+Update = str | UserEvent
+"""The subject of a rumour: an endpoint whose application states or verdict changed, or a user event."""
 
 
 @dataclass(slots=True)
@@ -192,8 +192,8 @@ class Rumours:
         self.dropped_count += not has_token
         return has_token
 
-    def queue_user_event(self, event: UserEvent | Query, *, source: str = "", hops: int = 0) -> None:
-        """Queue a user event or query for dissemination to all nodes."""
+    def queue_user_event(self, event: UserEvent, *, source: str = "", hops: int = 0) -> None:
+        """Queue a user event for dissemination to all nodes."""
         self._enqueue(event, _Rumour(known_by={source, event.endpoint}), hops)
 
     @property
@@ -202,7 +202,7 @@ class Rumours:
         return len(self._user_event_queue) < USER_EVENT_BACKPRESSURE_THRESHOLD
 
     def _enqueue(self, update: Update, rumour: _Rumour, hops: int) -> None:
-        is_user_event = isinstance(update, UserEvent | Query)
+        is_user_event = isinstance(update, UserEvent)
         if hops >= HOPS_MAX or not (is_user_event or self._pushes_states):
             return
         queue = self._user_event_queue if is_user_event else self._queue
@@ -279,22 +279,20 @@ class Rumours:
 
 
 def take_batch(items: Iterable[_T], count_max: int) -> list[_T]:
-    """Return the first ``items`` that fit into one message. Only user events and queries count toward its size."""
+    """Return the first ``items`` that fit into one message. Only user events count toward its size."""
     batch: list[_T] = []
     size_bytes = 0
     for item in islice(items, count_max):
-        size_bytes += _measure_event(item) if isinstance(item, UserEvent | Query) else 0
+        size_bytes += _measure_event(item) if isinstance(item, UserEvent) else 0
         if size_bytes > USER_EVENTS_BYTES_MAX:
             break
         batch.append(item)
     return batch
 
 
-def _measure_event(event: UserEvent | Query) -> int:
+def _measure_event(event: UserEvent) -> int:
     """Return an upper estimate of the encoded size of ``event`` in bytes."""
     texts = [event.endpoint, event.name]
-    if isinstance(event, Query):
-        texts += (event.opinion_of, *event.endpoints, *chain.from_iterable(event.where))
     if event.proof is not None:
         texts += (event.proof.host_id, event.proof.certificate, event.proof.signature)
     return _EVENT_OVERHEAD_BYTES + len(event.payload) + sum(_TEXT_OVERHEAD_BYTES + len(text.encode()) for text in texts)

@@ -8,12 +8,19 @@ from typing import Final
 import numpy as np
 
 from gossiper.core.liveness.monitors import Monitors
-from gossiper.core.messages import Liveness, Opinion
+from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LIVENESS, LivenessCode
 
 #: The number of suspicion timeouts for which a member is listed as unresponsive after this node's last failed probe.
 UNRESPONSIVE_TIMEOUTS: Final = 2
+
+
+def build_view_reply(state: ClusterState, monitors: Monitors, request: ViewRequest) -> ViewReply:
+    """Return the reply to ``request``."""
+    if request.endpoint:
+        return ViewReply(state.sender, opinion=build_opinion(state, monitors, request.endpoint))
+    return ViewReply(state.sender, not_alive=tuple(find_non_live_members(state, monitors).items()))
 
 
 def build_opinion(state: ClusterState, monitors: Monitors, endpoint: str) -> Opinion:

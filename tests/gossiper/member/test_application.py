@@ -139,7 +139,6 @@ def test_blocking_api_works_across_threads(observer: Gossiper) -> None:
         view = node.member(observer.endpoint)
         assert view is not None
         assert view._versioned["role"].version == version
-        assert sorted(reply.peer for reply in node.query("who", timeout_seconds=0.2)) == []
         assert node.explain(observer.endpoint).liveness == "alive"
     reader.join(30)
     assert not reader.is_alive()
@@ -368,7 +367,6 @@ def test_members_and_events_can_be_hashed_serialized_and_copied(observer: Gossip
     [
         lambda node, text: node.publish({"a": text}),
         lambda node, text: node.broadcast(text),
-        lambda node, text: node.query(text),
     ],
 )
 def test_unencodable_string_is_rejected(observer: Gossiper, send: Callable[[Gossiper, str], object]) -> None:

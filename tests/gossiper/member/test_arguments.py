@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper, PublishError, Query, Tenure, format_explanation
+from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper, PublishError, Tenure, format_explanation
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 
 SURROGATE = "a\udc80"
@@ -50,11 +50,9 @@ KINDS = {
     "reason": Kind("x", NOT_TEXT),
     "host_id": Kind("x", NOT_TEXT, (SURROGATE, "")),
     "endpoint": Kind(PEER, (*NOT_TEXT, ("127.0.0.1", 9)), (SURROGATE, "", "a b:1", "host:99999")),
-    "endpoints": Kind([PEER], (PEER, PEER.encode(), 42, [42]), (["host"], [SURROGATE], [])),
     "count": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1,)),
     "token": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1, 2**64)),
     "payload": Kind("x", (42, None, {"a": 1}, [1]), (SURROGATE, "é" * 513, bytes(1025))),
-    "query": Kind(Query(PEER, "x"), (None, "x")),
     "values": Kind({"a": "b"}, ("a", None, [("a", "b")], {"a": 1}, {1: "a"}, {"a": b"b"}), ({"a": SURROGATE},)),
     "where": Kind(
         {"a": "b"},

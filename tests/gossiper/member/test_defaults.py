@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from members import Members, cluster_of
 
-from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, Query, UserEvent
+from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, UserEvent
 from gossiper.core.endpoints import expand_port_range, parse_endpoint
 from gossiper.member.defaults import choose_port_range
 from gossiper.member.startup import Startup
@@ -131,9 +131,6 @@ async def test_filters_select_members_by_metadata_health_and_liveness(cluster: M
     assert [owner.endpoint for owner in a.owners("k", 9, serving=False)] == [c.endpoint]
     assert list_endpoints(a.members(alive=False)) == [d.endpoint]
     assert a.owners("k", 0) == ()
-    answers = a.query("who", where=both, timeout_seconds=1)
-    assert [answer async for answer in answers] == []
-    assert answers.unresponsive_peers == (b.endpoint,)
 
 
 @cluster_of(2)
@@ -143,10 +140,6 @@ async def test_payloads_may_be_strings(cluster: Members) -> None:
     await a.broadcast("forget", "thé")
     event = await anext(event async for event in events if isinstance(event, UserEvent))
     assert (event.text, event.payload) == ("thé", b"th\xc3\xa9")
-    answers = a.query("echo", "é", endpoints=[b.endpoint])
-    query = await anext(event async for event in events if isinstance(event, Query))
-    await b.answer(query, query.text * 2)
-    assert [answer.text async for answer in answers] == ["éé"]
 
 
 @cluster_of(4)

@@ -153,7 +153,6 @@ CALLS: dict[str, Callable[[Gossiper], object]] = {
     "publish": lambda g: g.publish({"own": "1"}),
     "events": lambda g: next(g.events()),
     "batch": lambda g: g.events().batch(1.0),
-    "query": lambda g: g.query("who", timeout_seconds=0.01).batch(1.0),
 }
 
 

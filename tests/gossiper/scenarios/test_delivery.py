@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from members import Members, cluster_of
 
-from gossiper import AsyncGossiper, DeliveryError, GossipConfig, Gossiper, Query, UserEvent
+from gossiper import AsyncGossiper, DeliveryError, GossipConfig, Gossiper, UserEvent
 from gossiper.core.application_states import format_health
 from gossiper.limits import HEALTH_REASON_BYTES_MAX
 
@@ -32,15 +31,6 @@ async def start_script(cluster: Members, *, age_seconds: float = 0.0) -> AsyncGo
     if age_seconds:
         await asyncio.sleep(age_seconds)
     return script
-
-
-async def answer_first_query(member: AsyncGossiper, then: Callable[[], Awaitable[object]] | None = None) -> None:
-    async for event in member.events():
-        if isinstance(event, Query):
-            assert await member.answer(event, b"here")
-            break
-    if then is not None:
-        await then()
 
 
 @ENDINGS
@@ -182,47 +172,6 @@ async def test_broadcast_that_reaches_nobody_is_logged(cluster: Members, caplog:
     cluster.split([a], [b])
     await a.broadcast("a")
     await cluster.wait_until(lambda: "1 broadcast(s) reached no other member" in caplog.text)
-
-
-@pytest.mark.parametrize("is_filtered", [False, True])
-@cluster_of(3)
-async def test_query_right_after_start_is_answered(cluster: Members, is_filtered: bool) -> None:
-    nodes = cluster.nodes
-    await nodes[1].publish({"role": "db"})
-    targets = nodes[1:2] if is_filtered else nodes
-    tasks = [asyncio.create_task(answer_first_query(node)) for node in targets]
-    script = await start_script(cluster)
-    tasks += [] if is_filtered else [asyncio.create_task(answer_first_query(script))]
-    await asyncio.sleep(0)
-    answers = script.query("who", where={"role": "db"} if is_filtered else None)
-    assert {answer.peer async for answer in answers} - {SCRIPT} == {node.endpoint for node in targets}
-    assert answers.unresponsive_peers == ()
-    await asyncio.gather(*tasks)
-
-
-@ENDINGS
-@cluster_of(2)
-async def test_answer_right_before_stop_arrives(cluster: Members, ending: str) -> None:
-    a, b = cluster.nodes
-    task = asyncio.create_task(answer_first_query(b, getattr(b, ending)))
-    await asyncio.sleep(0)
-    assert [answer.payload async for answer in a.query("who", endpoints=[b.endpoint])] == [b"here"]
-    await task
-
-
-@cluster_of(2)
-async def test_unacknowledged_answer_raises(cluster: Members) -> None:
-    a, b = cluster.nodes
-
-    async def stop_in_partition() -> None:
-        cluster.split([a], [b])
-        await b.stop()
-
-    task = asyncio.create_task(answer_first_query(b, stop_in_partition))
-    await asyncio.sleep(0)
-    a.query("who")
-    with pytest.raises(DeliveryError, match="1 answer"):
-        await task
 
 
 @pytest.mark.process

@@ -30,7 +30,6 @@ from gossiper.core.messages import (
     Heartbeat,
     IndirectEchoAck,
     IndirectEchoRequest,
-    QueryResponse,
     Receipt,
     Removal,
     Reply,
@@ -40,6 +39,8 @@ from gossiper.core.messages import (
     SilentMember,
     Suspicion,
     VersionedValue,
+    ViewReply,
+    ViewRequest,
     WatchRequest,
 )
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, NotRunningError, PeerProtocolError, TransportError
@@ -77,11 +78,11 @@ UNARY_REQUESTS: dict[str, Request] = {
     "rumour": Rumour(make_sender(), (STATE,)),
     "farewell": Farewell(make_sender(), STATE),
     "removal": Removal(make_sender(), STATE),
-    "query_response": QueryResponse(make_sender(), ()),
     "echo_request": ECHO,
     "indirect_echo_request": IndirectEchoRequest(make_sender(), SILENT_MEMBERS),
     "indirect_echo_ack": IndirectEchoAck(make_sender(), "127.0.0.1:7003", 100, 9),
     "suspicion": Suspicion(make_sender(), SILENT_MEMBERS),
+    "view_request": ViewRequest(make_sender()),
 }
 METHODS = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods
 
@@ -94,6 +95,8 @@ def reply_to(request: Request) -> Reply:
             return ECHO_REPLY
         case WatchRequest():
             return HEARTBEAT
+        case ViewRequest():
+            return ViewReply(ECHO_REPLY.sender)
         case _:
             return Receipt(1)
 

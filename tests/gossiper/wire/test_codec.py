@@ -30,9 +30,6 @@ from gossiper.core.messages import (
     Liveness,
     Message,
     Opinion,
-    Query,
-    QueryAnswer,
-    QueryResponse,
     Receipt,
     Removal,
     Rumour,
@@ -41,6 +38,8 @@ from gossiper.core.messages import (
     Suspicion,
     UserEvent,
     VersionedValue,
+    ViewReply,
+    ViewRequest,
     WatchRequest,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK
@@ -61,6 +60,7 @@ DECODERS: dict[type[Message], Callable[[bytes], Message]] = {
     Receipt: partial(codec.decode_reply_to, ACK2),
     EchoReply: partial(codec.decode_reply_to, EchoRequest(SENDER, 1)),
     Heartbeat: partial(codec.decode_reply_to, WatchRequest(SENDER, 1, 1)),
+    ViewReply: partial(codec.decode_reply_to, ViewRequest(SENDER)),
 }
 KNOWN_REASONS = {
     "malformed",
@@ -160,32 +160,21 @@ CONVICTIONS = st.lists(
 HEALTH_SCORES = st.integers(0, limits.HEALTH_SCORE_MAX)
 
 
-def user_events() -> st.SearchStrategy[UserEvent | Query]:
+def user_events() -> st.SearchStrategy[UserEvent]:
     names, payloads = STRINGS.filter(bool), st.binary(max_size=40)
     origin = {"generation": INTEGERS.filter(bool), "lamport_time": INTEGERS.filter(bool)}
-    query_fields: dict[str, Any] = {
-        "timeout_ms": st.integers(1, limits.QUERY_TIMEOUT_MS_MAX),
-        "endpoints": st.lists(ENDPOINTS, max_size=3).map(tuple),
-        "where": st.lists(st.tuples(KEYS, STRINGS), max_size=3).map(tuple),
-    }
-    return st.one_of(
-        st.builds(UserEvent, ENDPOINTS, names, payloads, **origin),
-        st.builds(Query, ENDPOINTS, names, payloads, **query_fields, **origin),
-        st.builds(Query, ENDPOINTS, st.just(""), payloads, opinion_of=ENDPOINTS, **query_fields, **origin),
-    )
+    return st.builds(UserEvent, ENDPOINTS, names, payloads, **origin)
 
 
 @st.composite
-def query_responses(draw: st.DrawFn) -> QueryResponse:
+def view_replies(draw: st.DrawFn) -> ViewReply:
     sender = draw(SENDERS)
     silences = st.none() | st.integers(0, 10**9).map(lambda ms: ms / 1000)
     opinions = st.builds(
         Opinion, st.just(sender.endpoint), st.sampled_from(Liveness), INTEGERS, INTEGERS, silences, silences
     )
-    answers = st.builds(
-        QueryAnswer, st.just(sender.endpoint), st.binary(max_size=40), INTEGERS, INTEGERS, st.none() | opinions
-    )
-    return QueryResponse(sender, tuple(draw(st.lists(answers, max_size=3))), draw(STRINGS))
+    not_alive = st.lists(st.tuples(ENDPOINTS, st.sampled_from(Liveness)), max_size=3).map(tuple)
+    return ViewReply(sender, draw(st.none() | opinions), draw(not_alive))
 
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
@@ -203,7 +192,8 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     ),
     SENDERS.flatmap(lambda sender: st.builds(Farewell, st.just(sender), endpoint_states(sender.endpoint), STRINGS)),
     st.builds(Removal, SENDERS, ENDPOINTS.flatmap(endpoint_states), STRINGS),
-    query_responses(),
+    st.builds(ViewRequest, SENDERS, st.just("") | ENDPOINTS),
+    view_replies(),
     st.builds(Receipt, st.integers(0, limits.ENDPOINTS_MAX)),
     st.builds(EchoRequest, SENDERS, INTEGERS),
     st.builds(EchoReply, SENDERS, INTEGERS, INTEGERS, HEALTH_SCORES),
@@ -382,7 +372,6 @@ def test_invalid_silent_member_is_rejected(message_type: Any, members: Any, reas
 
 
 EVENT = UserEvent(A, "deploy", b"v2", 100, 1)
-QUERY = Query(A, "load", timeout_ms=1000, generation=100, lamport_time=1)
 OPINION = Opinion(A, Liveness.ALIVE)
 
 
@@ -396,17 +385,6 @@ OPINION = Opinion(A, Liveness.ALIVE)
         (EVENT, {"generation": 0}, "invalid_field", "nonzero generation"),
         (EVENT, {"lamport_time": 0}, "invalid_field", "nonzero .*lamport_time"),
         (EVENT, {"lamport_time": limits.INTEGER_MAX}, "invalid_field", "lamport_time is"),
-        (QUERY, {"timeout_ms": 0}, "invalid_field", "timeout_ms .* got 0"),
-        (QUERY, {"timeout_ms": 60_001}, "invalid_field", "timeout_ms .* 60001"),
-        (QUERY, {"endpoints": (A,) * 65}, "too_large", "65 endpoints"),
-        (QUERY, {"endpoints": ("a b:1",)}, "invalid_field", "not a host name"),
-        (QUERY, {"where": (("", "x"),)}, "invalid_field", "'' in a query"),
-        (QUERY, {"where": (("no key", "x"),)}, "invalid_field", "'no key' in a query"),
-        (QUERY, {"where": (("k" * 257, "x"),)}, "too_large", "key .* 257 bytes"),
-        (QUERY, {"where": (("role", "x" * 1025),)}, "too_large", "value .* 1025 bytes"),
-        (QUERY, {"name": ""}, "invalid_field", "name or opinion_of"),
-        (QUERY, {"opinion_of": B}, "invalid_field", "name or opinion_of"),
-        (QUERY, {"name": "", "opinion_of": "b"}, "invalid_field", "host:port"),
     ],
 )
 def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
@@ -416,20 +394,23 @@ def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reas
 @pytest.mark.parametrize(
     ("reply", "reason", "detail"),
     [
-        (QueryAnswer(A, bytes(1025)), "too_large", "reply has 1025 bytes"),
-        (QueryAnswer(A, generation=limits.INTEGER_MAX), "invalid_generation", "generation of a query"),
-        (QueryAnswer(A, opinion=Opinion(A, "well")), "invalid_field", "liveness 'well'"),  # type: ignore[arg-type]
-        (QueryAnswer(A, opinion=dataclasses.replace(OPINION, silence_seconds=1e13)), "invalid_field", "silence"),
+        (ViewReply(SENDER, Opinion(A, "well")), "invalid_field", "liveness"),  # type: ignore[arg-type]
+        (ViewReply(SENDER, dataclasses.replace(OPINION, silence_seconds=1e13)), "invalid_field", "silence"),
+        (ViewReply(SENDER, not_alive=((A, "well"),)), "invalid_field", "liveness"),  # type: ignore[arg-type]
+        (ViewReply(SENDER, not_alive=(("a b", Liveness.DOWN),)), "invalid_field", "endpoint"),
     ],
 )
-def test_invalid_query_reply_is_rejected(reply: QueryAnswer, reason: str, detail: str) -> None:
-    assert_rejected(reason, detail, QueryResponse(SENDER, (reply,)))
+def test_invalid_view_reply_is_rejected(reply: ViewReply, reason: str, detail: str) -> None:
+    assert_rejected(reason, detail, reply)
 
 
-def test_too_many_user_events_and_query_replies_are_rejected() -> None:
+def test_view_request_for_an_invalid_endpoint_is_rejected() -> None:
+    assert_rejected("invalid_field", "endpoint", ViewRequest(SENDER, "a b"))
+
+
+def test_too_many_user_events_are_rejected() -> None:
     count = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
     assert_rejected("too_large", "257 user events", Rumour(SENDER, (), 1, user_events=(EVENT,) * count))
-    assert_rejected("too_large", "257 query replies", QueryResponse(SENDER, (QueryAnswer(A),) * count))
 
 
 def test_invalid_utf8_is_malformed() -> None:

@@ -63,11 +63,7 @@ COMPACT_ANSWER = m.CompactAnswer(
     SYMBOLS, make_column(300), make_column(1, 5), make_column(17, 33), make_column(6), True
 )
 SILENT_MEMBERS = (m.SilentMember(B, 5, 1500), m.SilentMember(C, 6))
-USER_EVENTS = (
-    m.UserEvent(B, "deploy", b"v2", 5, 1),
-    m.Query(B, "load", b"?", 1000, (A,), (("city", "Bern"),), "", 5, 2),
-    m.Query(B, "", timeout_ms=500, opinion_of=C, generation=5, lamport_time=3),
-)
+USER_EVENTS = (m.UserEvent(B, "deploy", b"v2", 5, 1),)
 OPINION = m.Opinion(A, m.Liveness.SUSPECT, 6, 8, 1.5, 2.5, monitoring=True, suspecting=True)
 MESSAGES: Final[dict[str, m.Message]] = {
     "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, DIGESTS, receiver="b", budget_bytes=4096, cursors=CURSORS),
@@ -78,9 +74,6 @@ MESSAGES: Final[dict[str, m.Message]] = {
     "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b", PARTIAL_STATES),
     "farewell": m.Farewell(SENDER, STATE, "b"),
     "removal": m.Removal(SENDER, replace(STATE, endpoint=B), "b"),
-    "query_response": m.QueryResponse(
-        SENDER, (m.QueryAnswer(A, b"0.5", 5, 2), m.QueryAnswer(A, b"", 5, 3, OPINION)), "b"
-    ),
     "receipt": m.Receipt(2),
     "watch": m.WatchRequest(SENDER, 5, 15),
     "heartbeat": m.Heartbeat(SENDER, 9, 250, 1),
@@ -90,12 +83,15 @@ MESSAGES: Final[dict[str, m.Message]] = {
     "indirect_echo_request": m.IndirectEchoRequest(SENDER, SILENT_MEMBERS),
     "indirect_echo_ack": m.IndirectEchoAck(SENDER, B, 5, 8),
     "suspicion": m.Suspicion(SENDER, SILENT_MEMBERS),
+    "view_request": m.ViewRequest(SENDER, B),
+    "view_reply": m.ViewReply(SENDER, OPINION, ((B, m.Liveness.DOWN),)),
 }
 REQUEST_BY_REPLY: Final[dict[str, Any]] = {
     "ack": COMPACT_SYN,
     "receipt": MESSAGES["rumour"],
     "heartbeat": MESSAGES["watch"],
     "echo_reply": MESSAGES["echo_request"],
+    "view_reply": MESSAGES["view_request"],
 }
 
 
@@ -128,12 +124,12 @@ def test_methods_keep_their_names() -> None:
         "Spread": "Rumour",
         "Depart": "Farewell",
         "Remove": "Removal",
-        "Respond": "QueryResponse",
         "Watch": "WatchRequest",
         "Echo": "EchoRequest",
         "IndirectEcho": "IndirectEchoRequest",
         "ConfirmEcho": "IndirectEchoAck",
         "Suspect": "Suspicion",
+        "GetView": "ViewRequest",
     }
 
 

@@ -33,7 +33,6 @@ class FakeNode(UnimplementedGossipAdmin):
     seeds: tuple[str, ...] = (B, C)
     seed_errors: tuple[str, ...] = ()
     settled: bool = True
-    unresponsive_peers: tuple[str, ...] = ()
     states: dict[str, str] = field(default_factory=dict)
     requests: list[Any] = field(default_factory=list)
     deadlines_seconds: list[float] = field(default_factory=list)
@@ -109,13 +108,6 @@ class FakeNode(UnimplementedGossipAdmin):
         await self._record(request, context)
         return pb.BroadcastResponse(endpoint=A)
 
-    async def AskAll(self, request: Any, context: Any) -> pb.AskAllResponse:  # noqa: N802
-        await self._record(request, context)
-        answers = [pb.EndpointAnswer(endpoint=A, payload=b"1"), pb.EndpointAnswer(endpoint=B, payload=b"\xff\n")]
-        if request.value == "nobody":
-            answers = []
-        return pb.AskAllResponse(answers=answers, unresponsive_peers=self.unresponsive_peers)
-
 
 Run = Callable[..., Awaitable[CommandResult]]
 
@@ -187,15 +179,6 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
         ),
         (["waitsettled"], "settled\n", {"settled": True}),
         (["event", "deploy", "v42"], "", {"endpoint": A, "name": "deploy", "payload": "v42"}),
-        (
-            ["query", "load"],
-            f"{A}  1\n{B}  \\xff\\x0a\n",
-            {
-                "name": "load",
-                "answers": [{"endpoint": A, "payload": "1"}, {"endpoint": B, "payload": "\\xff\n"}],
-                "unresponsive_peers": [],
-            },
-        ),
     ],
 )
 async def test_text_and_json_output_of_each_operation(
@@ -252,7 +235,6 @@ OPERATIONS = (
     ["reloadseeds"],
     ["waitsettled"],
     ["event", "deploy"],
-    ["query", "load"],
 )
 
 
@@ -277,33 +259,13 @@ async def test_rejected_operation_prints_one_line(
     assert not result.out
 
 
-async def test_query_sends_its_filters_and_reports_unresponsive_peers(run: Run) -> None:
-    node = FakeNode(unresponsive_peers=(C,))
-    options = ["--endpoint", C, "--endpoint", A, "--where", "role=a=b", "--wait-seconds", "1.5"]
-    result = await run(node, "query", "load", "avg", *options)
-    assert result.status == 4
-    assert result.out.startswith(f"{A}  1\n")
-    result.assert_error(4, "1.5 s", C, "'load'")
-    expected_request = pb.AskAllRequest(
-        name="load", payload=b"avg", timeout_seconds=1.5, endpoints=[C, A], key="role", value="a=b"
-    )
-    assert node.requests == [expected_request]
-    (await run(node, "query", "load", "--where", "role")).assert_error(2, "'role'", "KEY=VALUE")
-
-
 async def test_payload_may_be_any_bytes_but_the_name_must_be_utf8(run: Run) -> None:
     node = FakeNode()
-    assert (await run(node, "query", "load", "\udcff")).status == 0
+    assert (await run(node, "event", "load", "\udcff")).status == 0
     assert node.requests[0].payload == b"\xff"
     result = await run(node, "event", "\udcff")
     assert (result.status, result.out) == (2, "")
     result.assert_error(2, "NAME", "UTF-8")
-
-
-async def test_query_reports_that_no_node_matches(run: Run) -> None:
-    result = await run(FakeNode(), "query", "load", "--where", "role=nobody")
-    result.assert_error(0, "role=nobody")
-    assert not result.out
 
 
 async def test_arguments_are_validated_before_the_request_is_sent(run: Run) -> None:

@@ -1,0 +1,71 @@
+"""Encodes, decodes and validates a node's reply to a ``ViewRequest``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from gossiper import limits
+from gossiper.core.messages import Liveness, Opinion, Sender, ViewReply
+from gossiper.v1 import gossip_pb2
+from gossiper.wire.checks import check_endpoint, check_number, quote, reject
+
+#: The longest accepted silence, about 35,000 years. A float of seconds keeps millisecond precision up to this value.
+_SILENCE_MS_MAX: Final = 2**50
+_LIVENESS_BY_NAME: Final = {liveness.value: liveness for liveness in Liveness}
+
+
+def encode_view_reply(sender: gossip_pb2.Sender, reply: ViewReply) -> gossip_pb2.ViewReply:
+    """Convert a reply to protobuf. The peer of its opinion is omitted, because it is the sender."""
+    return gossip_pb2.ViewReply(
+        sender=sender,
+        opinion=None if reply.opinion is None else _encode_opinion(reply.opinion),
+        not_alive=(gossip_pb2.MemberLiveness(endpoint=name, liveness=liveness) for name, liveness in reply.not_alive),
+    )
+
+
+def _encode_opinion(opinion: Opinion) -> gossip_pb2.Opinion:
+    return gossip_pb2.Opinion(
+        liveness=opinion.liveness or "",
+        generation=opinion.generation,
+        heartbeat=opinion.heartbeat,
+        silence_ms=_to_milliseconds(opinion.silence_seconds),
+        direct_silence_ms=_to_milliseconds(opinion.direct_silence_seconds),
+        monitoring=opinion.monitoring,
+        suspecting=opinion.suspecting,
+    )
+
+
+def decode_view_reply(sender: Sender, wire: gossip_pb2.ViewReply) -> ViewReply:
+    """Decode and validate the reply that ``sender`` sent."""
+    if len(wire.not_alive) > limits.ENDPOINTS_MAX:
+        reject("too_large", f"a view has {len(wire.not_alive)} members, but the limit is {limits.ENDPOINTS_MAX}")
+    return ViewReply(
+        sender,
+        _decode_opinion(sender.endpoint, wire.opinion) if wire.HasField("opinion") else None,
+        tuple((check_endpoint(member.endpoint), _decode_liveness(member.liveness)) for member in wire.not_alive),
+    )
+
+
+def _decode_opinion(peer: str, wire: gossip_pb2.Opinion) -> Opinion:
+    if max(wire.silence_ms, wire.direct_silence_ms) > _SILENCE_MS_MAX:
+        reject("invalid_field", f"the silence in an opinion exceeds the limit of {_SILENCE_MS_MAX} ms")
+    return Opinion(
+        peer,
+        _decode_liveness(wire.liveness),
+        generation=check_number("generation of an opinion", wire.generation, "invalid_generation"),
+        heartbeat=check_number("heartbeat of an opinion", wire.heartbeat, "invalid_heartbeat"),
+        silence_seconds=wire.silence_ms / 1000 if wire.HasField("silence_ms") else None,
+        direct_silence_seconds=wire.direct_silence_ms / 1000 if wire.HasField("direct_silence_ms") else None,
+        monitoring=wire.monitoring,
+        suspecting=wire.suspecting,
+    )
+
+
+def _decode_liveness(name: str) -> Liveness:
+    if name not in _LIVENESS_BY_NAME:
+        reject("invalid_field", f"invalid liveness {quote(name)}, expected one of {', '.join(_LIVENESS_BY_NAME)}")
+    return _LIVENESS_BY_NAME[name]
+
+
+def _to_milliseconds(seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * 1000)
