@@ -80,7 +80,7 @@ class EnginePair:
     def build_syn(self, encoding: str = "compact") -> GossipDigestSyn:
         """Return the SYN that the initiator sends."""
         self._initiator.state.now = self._now
-        return DigestExchange(self._initiator.state, compact=encoding == "compact").build_syn(
+        return DigestExchange(self._initiator.state, Random(0), compact=encoding == "compact").build_syn(
             self._responder.config.endpoint
         )
 

@@ -104,7 +104,7 @@ class _OtherMembers:
         admit_all(self._state.table)
         self._state.drain_events()
         self._slots = self._state.table.used_slots().copy()
-        self._exchange = DigestExchange(self._state, compact=True)
+        self._exchange = DigestExchange(self._state, Random(0), compact=True)
 
     def read_member_seconds(self) -> float:
         """Return the CPU time of this process, without the time that it spent playing the other members."""

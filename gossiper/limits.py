@@ -6,19 +6,12 @@ from typing import Final
 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
-#: The maximum message size, which is gRPC's default. The full state of 10,000 endpoints with ten short values each
-#: takes about 3 MB.
+#: The maximum message size, which is gRPC's default. Most of it is left for digests, which are never truncated.
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: The maximum size of the states in one message, leaving half of it for digests. Other states go in the next exchange.
-STATES_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 2
-#: The size of the states in one message to a peer whose link has not been measured. The largest value fits, and
-#: it takes 0.6 s at 256 kbit/s.
-BUDGET_BYTES_DEFAULT: Final = 20 * 1024
-#: The size to which a slow link can shrink the states in one message. It takes 0.25 s at 64 kbit/s.
-BUDGET_BYTES_MIN: Final = 2 * 1024
-#: The maximum number of states that a node receives in pieces at the same time. Together they take at most 4 MB.
-TRANSFERS_MAX: Final = 16
-#: The maximum number of states in one message. Applying this many takes about 0.1 s. Others go in the next exchange.
+#: The maximum size of the states that a node puts into one message. It takes half of the default deadline at 1 Mbit/s.
+#: Further states are deferred to later exchanges.
+STATES_BYTES_MAX: Final = 128 * 1024
+#: The maximum number of states in one message. Applying this many takes about 0.1 s. Fewer fit in ``STATES_BYTES_MAX``.
 STATES_PER_MESSAGE_MAX: Final = 4_096
 #: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
 INTEGER_MAX: Final = 2**62
@@ -49,19 +42,28 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 
 # -- application states ------------------------------------------------------------------------------------------------
 
-#: The maximum number of application states per endpoint. The oldest tombstones are purged to stay within it.
+# A state is never split. These invariants make that safe:
+#
+# 1. A state always fits into one message. A delta is a subset of the state, and the largest state encodes to less than
+#    half of ``STATES_BYTES_MAX``. Every message with states therefore carries at least one.
+# 2. The application cannot crowd out the managed keys, such as STATUS, HEALTH and LEADERSHIP. They have bytes and
+#    keys of their own, and the oldest tombstones are purged whenever a new value needs their space.
+# 3. The owner rejects a value that exceeds a limit before it changes anything (``identity.local.check_values``).
+# 4. A receiver checks each delta and the result of merging it (``messages.is_within_state_limits``), so it never holds
+#    a state that its own peers would reject.
+
+#: The maximum total size of the keys and values that the application publishes. Gossip carries metadata, not bulk data.
+METADATA_BYTES_MAX: Final = 16 * 1024
+#: The maximum total size of the managed keys and their values. A signature with the longest certificate chain takes
+#: 10 KiB, and all others together less than 8 KiB. A removal has two signatures, but no claims or job runs.
+MANAGED_STATES_BYTES_MAX: Final = 24 * 1024
+#: The maximum total size of one endpoint's keys and values, including the keys of tombstones.
+ENDPOINT_STATES_BYTES_MAX: Final = METADATA_BYTES_MAX + MANAGED_STATES_BYTES_MAX
+#: The maximum number of keys per endpoint, including the managed keys and tombstones.
 STATES_PER_ENDPOINT_MAX: Final = 256
 KEY_BYTES_MAX: Final = 256
-#: The maximum size of one value. Gossip carries metadata, not bulk data. Cassandra's 32 KiB limit was hit by accident
-#: (CASSANDRA-20058).
-VALUE_BYTES_MAX: Final = 16 * 1024
-#: The maximum total size of one endpoint's states, which must fit in a single message.
-ENDPOINT_STATES_BYTES_MAX: Final = 256 * 1024
 #: The maximum size of the reason in HEALTH. A longer one is truncated, because every change is pushed to all nodes.
 HEALTH_REASON_BYTES_MAX: Final = 256
-#: The part of an endpoint's total that is reserved for managed keys such as STATUS and HEALTH. It has room for
-#: TOKENS and for two signatures with the longest certificate chains, which are a node's and an operator's.
-MANAGED_STATES_BYTES_MAX: Final = VALUE_BYTES_MAX + 24 * 1024
 
 # -- leadership --------------------------------------------------------------------------------------------------------
 

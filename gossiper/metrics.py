@@ -27,7 +27,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_exchanges_total{kind}": "Digest exchanges, by encoding (compact or plain).",
         "gossiper_exchanges_ended_plain_total": "Compact exchanges that fell back to the plain encoding. They count as "
         "both kinds in gossiper_exchanges_total.",
-        "gossiper_states_deferred_total": "States that did not fit in a reply and were deferred to the next exchange.",
+        "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
         "gossiper_job_failures_total": "Exceptions raised by the application's leader jobs and event callbacks.",
         "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",

@@ -44,7 +44,7 @@ from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
-from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport
+from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport, PublishError
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -261,7 +261,10 @@ class ShardedNode(ReplicaNode):
         view = gossiper.member(gossiper.endpoint)
         if view is not None and (changes := {key: value for key, value in values.items() if view.get(key) != value}):
             with suppress(GossipError):  # An operator may have disabled gossip.
-                await gossiper.publish(changes)
+                try:
+                    await gossiper.publish(changes)
+                except PublishError as error:  # The application's metadata has left no room.
+                    self._log_limiter.log(logger, logging.WARNING, "publish", "cannot publish the status: %s", error)
 
     def register_admin(self, server: grpc.aio.Server) -> None:
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.

@@ -82,7 +82,6 @@ from gossiper.core.endpoints import Networks
 from gossiper.core.events import EndpointAlive, EndpointJoined, Event
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
-from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
@@ -184,11 +183,8 @@ class GossipEngine:
         values: Mapping[str, str | None],
         rng: Random,
         now: Now,
-        transfers: Transfers | None = None,
     ) -> None:
         """Create an engine that publishes ``values`` in ``generation``, which must already be persisted.
-
-        ``transfers`` holds the large states that the shadow round has received, and what it learned about the links.
 
         Raises:
             LifecycleError: If ``values`` has a status in which a node cannot start.
@@ -242,13 +238,10 @@ class GossipEngine:
         self._participation = Participation(
             self.state, interval_seconds, found_members=config.found_members, search_intervals=config.search_intervals
         )
-        if transfers is not None and transfers.cursors:
-            transfers.renew(now.monotonic)
-            self._participation.record_transfer()
         self._participation.update()
         self.owners = Owners(self.state, self._participation)
         self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
-        self._digests = DigestExchange(self.state, compact=supports_compact, transfers=transfers)
+        self._digests = DigestExchange(self.state, rng, compact=supports_compact)
         first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
         self.is_introduced = first_peer is None
         """Whether a member has received this node's state, and has afterward reported the members that it knows.
@@ -391,7 +384,8 @@ class GossipEngine:
             case RequestReceived(request):
                 return self._handle_request(request)
             case ReplyReceived():
-                return [*self._record_call_duration(event), *self._handle_reply(event)]
+                self._record_call_duration(event)
+                return self._handle_reply(event)
             case SendFailed():
                 return self._handle_send_failure(event)
             case HeartbeatReceived(peer, heartbeat):
@@ -438,7 +432,6 @@ class GossipEngine:
         if now >= self._no_conviction_until:
             state.convict_silent(only_unknown=state.uses_monitors)
         state.remove_expired()
-        self._digests.transfers.drop_unused(now, self.config.interval_ms / 1000)
         self.leadership.start_round()
         self.owners.start_round()
         effects += self._diagnostics.check(is_convicted=self._participation.is_convicted)
@@ -447,7 +440,7 @@ class GossipEngine:
         effects += self.monitors.start_round(may_watch=self._may_watch)
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
         is_in_doubt = paused_seconds > self.monitors.base_timeout_seconds / 2 or self._participation.is_convicted
-        if is_in_doubt or self.overlay.silent_slots or self._digests.transfers.cursors:
+        if is_in_doubt or self.overlay.silent_slots:
             self.schedule.record_difference()
         return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
 
@@ -587,10 +580,7 @@ class GossipEngine:
             self.state.request_probe(slot)
 
     def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
-        if push.partial_states:
-            self._participation.record_transfer()
-            self.schedule.record_difference()
-        return self.state.apply(self._digests.assemble(push), push.sender.endpoint, solicited=False)
+        return self.state.apply(push.states, push.sender.endpoint, solicited=False)
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
         """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
@@ -600,7 +590,7 @@ class GossipEngine:
         """
         if not isinstance(effect, Send) or not isinstance(effect.request, AddressedRequest):
             return effect
-        peer, request, table = effect.peer, self._fit_request(effect.peer, effect.request), self.state.table
+        peer, request, table = effect.peer, effect.request, self.state.table
         slot = table.find_slot(peer)
         is_stateless = isinstance(request, Rumour) and not request.states
         if slot is None or self._is_last_seed(peer):
@@ -611,17 +601,6 @@ class GossipEngine:
         if compact is not None and table.liveness[slot] == LivenessCode.ALIVE:
             return effect
         return Send(peer, replace(request, receiver=self.state.get_host_id(slot) or ""))
-
-    def _fit_request(self, peer: str, request: AddressedRequest) -> AddressedRequest:
-        """Return ``request`` cut down to what the link to ``peer`` can carry."""
-        if isinstance(request, Farewell):
-            return replace(request, state=self._digests.fit_final_state(peer, request.state))
-        if not isinstance(request, Rumour) or not request.states:
-            return request
-        is_final = self.stopped or bool(self.state.table.is_stopped[self.state.local_slot])
-        if is_final and [state.endpoint for state in request.states] == [self.state.endpoint]:
-            return replace(request, states=(self._digests.fit_final_state(peer, request.states[0]),))
-        return self._digests.fit_rumour(peer, request)
 
     def _is_last_seed(self, peer: str) -> bool:
         """Return True if ``peer`` is a seed and all other seeds, which may include this node, are down or unknown.
@@ -673,13 +652,11 @@ class GossipEngine:
                 f"{sender.identity} claims endpoint {sender.endpoint}, which belongs to another node",
             )
 
-    def _record_call_duration(self, event: ReplyReceived) -> list[Warn]:
+    def _record_call_duration(self, event: ReplyReceived) -> None:
         if isinstance(event.request, EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion) or (
             isinstance(event.reply, GossipDigestAck) and event.reply.compact and not event.reply.states
         ):
             self.monitors.health.record_call(event.deadline_fraction)
-        warnings = self._digests.record_reply(event)
-        return [] if self.monitors.health.score else warnings  # A slow process makes every link appear slow.
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
@@ -699,7 +676,7 @@ class GossipEngine:
         match request, reply:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
                 fraction = event.deadline_fraction * self.schedule.get_deadline_factor(peer)
-                effects = self._handle_ack(peer, syn, ack)
+                effects = self._handle_ack(peer, syn, ack, was_fast=fraction < SLOW_CALL_FRACTION)
                 if ack.sender.endpoint == peer:
                     self.state.record_ack(ack, min(HEALTH_SCORE_MAX, int(fraction / SLOW_CALL_FRACTION)))
                 return effects
@@ -711,14 +688,14 @@ class GossipEngine:
                 return self._handle_receipt(peer, push, receipt)
         return []
 
-    def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+    def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck, *, was_fast: bool) -> list[Effect]:
         if self.stopped or ack.sender.generation == SHADOW_GENERATION:
             return []
-        if ack.deferred or ack.partial_states:
-            self._participation.record_transfer()
-        if not ack.deferred:
+        if ack.deferred:
+            self._participation.record_deferred_states()
+        else:
             self._participation.record_exchange()
-        effects = self._digests.handle_ack(peer, syn, ack)
+        effects = self._digests.handle_ack(peer, syn, ack, was_fast=was_fast and not ack.health_score)
         self._record_contact(ack.sender)
         if not self.is_introduced:
             slot = self.state.table.find_slot(ack.sender.endpoint)
@@ -757,8 +734,6 @@ class GossipEngine:
         slot = self.state.table.find_slot(peer)
         if isinstance(request, Push):
             self.handover.handle_send_failure(peer, request, reason)
-        if reason == "deadline" and isinstance(request, GossipDigestSyn | Push):
-            self._digests.transfers.record_timeout(peer, self.state.now.monotonic)
         effects = self._diagnostics.record_failure(peer, request, reason)
         match request:
             case EchoRequest(_, generation) if slot is not None:

@@ -36,9 +36,9 @@ from typing import Final, NamedTuple, NoReturn, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gossiper.core.application_states import ReplacedNode
+from gossiper.core.application_states import MANAGED_KEYS, ReplacedNode
 from gossiper.core.versions import tick_of
-from gossiper.limits import BUDGET_BYTES_DEFAULT, ENDPOINT_STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
+from gossiper.limits import ENDPOINT_STATES_BYTES_MAX, METADATA_BYTES_MAX, STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 from peerkit.tls.identity import Identity
 
 #: The highest version of the gossip protocol that this code implements.
@@ -47,6 +47,9 @@ PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_MIN: Final = 2
 #: The generation that a node uses during its shadow round, before it has joined.
 SHADOW_GENERATION: Final = 0
+#: Upper bounds of the encoded size of a state and of a value, without their strings.
+_STATE_OVERHEAD_BYTES: Final = 80
+_VALUE_OVERHEAD_BYTES: Final = 32
 
 # Columns have one entry per endpoint.
 Slots = NDArray[np.intp]
@@ -217,34 +220,38 @@ class EndpointState:
         return next((value.value for name, value in self.values if name == key and not value.deleted), None)
 
 
-def is_within_state_limits(values: Mapping[str, VersionedValue]) -> bool:
-    """Return True if peers accept this many values and bytes, including tombstones, for one endpoint."""
+def is_within_state_limits(values: Mapping[str, VersionedValue], states_version: int) -> bool:
+    """Return True if peers accept ``values`` as the state of one endpoint, complete up to ``states_version``."""
+    total_bytes = metadata_bytes = 0
+    for key, value in values.items():
+        size_bytes = len(key) + len(value.value.encode())
+        total_bytes += size_bytes
+        # A value that arrived ahead of a gap may have taken the place of one whose deletion is still missing.
+        if key not in MANAGED_KEYS and not value.deleted and value.version <= states_version:
+            metadata_bytes += size_bytes
     return (
         len(values) <= STATES_PER_ENDPOINT_MAX
-        and sum(len(key) + len(value.value.encode()) for key, value in values.items()) <= ENDPOINT_STATES_BYTES_MAX
+        and total_bytes <= ENDPOINT_STATES_BYTES_MAX
+        and metadata_bytes <= METADATA_BYTES_MAX
     )
 
 
-@dataclass(frozen=True, slots=True)
-class PartialState:
-    """A delta whose values each hold only a piece of their text, which may be empty. See ``exchange.transfers``."""
-
-    state: EndpointState
-    offsets: tuple[int, ...]
-    """The position of each piece in its text, in characters."""
-    lengths: tuple[int, ...]
-    """The length of each whole text, in characters."""
+def measure_state(state: EndpointState) -> int:
+    """Return an upper bound of the encoded size of ``state`` in bytes."""
+    text_bytes = len("".join([key + value.value for key, value in state.values]).encode())
+    return _STATE_OVERHEAD_BYTES + len(state.endpoint) + _VALUE_OVERHEAD_BYTES * len(state.values) + text_bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Cursor:
-    """The first character that a node lacks of a state, whose values are ordered by (version, key)."""
-
-    endpoint: str
-    generation: int
-    version: int
-    key: str
-    offset: int
+def take_states(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
+    """Return the first of ``states`` that fit into one message together."""
+    batch: list[EndpointState] = []
+    size_bytes = 0
+    for state in states:
+        size_bytes += measure_state(state)
+        if size_bytes > STATES_BYTES_MAX:
+            break
+        batch.append(state)
+    return tuple(batch)
 
 
 class Incumbent(NamedTuple):
@@ -350,9 +357,6 @@ class GossipDigestSyn:
     """Data that the initiator keeps in order to interpret the ACK. It is not sent on the wire."""
     receiver: str = ""
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
-    budget_bytes: int = BUDGET_BYTES_DEFAULT
-    """The size to which the states in the ACK are limited."""
-    cursors: tuple[Cursor, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,8 +373,6 @@ class GossipDigestAck:
     deferred: int = 0
     """The number of endpoint states that did not fit in the message."""
     compact: CompactAnswer | None = None
-    partial_states: tuple[PartialState, ...] = ()
-    cursors: tuple[Cursor, ...] = ()
     health_score: int = 0
     """The responder's local health score, as in :class:`EchoReply`."""
 
@@ -476,7 +478,6 @@ class GossipDigestAck2:
     states: tuple[EndpointState, ...]
     receiver: str = ""
     """The host id of the intended receiver, as in :class:`GossipDigestSyn`."""
-    partial_states: tuple[PartialState, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -490,7 +491,6 @@ class Rumour:
     convictions: tuple[Conviction, ...] = ()
     user_events: tuple[UserEvent, ...] = ()
     receiver: str = ""
-    partial_states: tuple[PartialState, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,11 +23,11 @@ LOCAL_ALONE_INTERVALS: Final = 3
 WAIT_SECONDS_MIN: Final = 3.0
 #: How long a node waits for the states of the peers that it knows only by address, after its first exchange.
 SYNC_INTERVALS: Final = 5
-#: How long a joining node waits for the next piece of the states, in intervals or seconds, whichever is longer.
-TRANSFER_INTERVALS: Final = 10
-TRANSFER_SECONDS: Final = 10.0
+#: How long a joining node waits for more of the deferred states, in intervals or seconds, whichever is longer.
+CATCH_UP_INTERVALS: Final = 10
+CATCH_UP_SECONDS: Final = 10.0
 #: The number of such waits after which a node joins anyway, because the states change faster than they arrive.
-TRANSFER_WAITS_MAX: Final = 60
+CATCH_UP_WAITS_MAX: Final = 60
 #: How long a node that led alone keeps leading after it finds peers, although none of them has reached it.
 UNREACHED_INTERVALS: Final = 5
 #: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
@@ -71,8 +71,8 @@ class Participation:
         self._synced_at = math.inf
         """The time from which this node gives up waiting for the remaining states."""
         self._has_peers_since = math.inf
-        self._transfer_started_at = math.inf
-        self._transfer_until = -math.inf
+        self._catch_up_started_at = math.inf
+        self._catch_up_until = -math.inf
         """The time until which this node waits for states that are known to be on their way."""
         self._was_reached = False
         self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, interval_seconds)
@@ -89,7 +89,7 @@ class Participation:
         search_intervals = ALONE_INTERVALS if len(self._state.table) > 1 else 0
         self._alone_at = self._state.now.monotonic + to_wait_seconds(search_intervals, self._interval_seconds)
         self._synced_at, self._is_complete, self.may_lead = math.inf, False, False
-        self._transfer_started_at, self._transfer_until = math.inf, -math.inf
+        self._catch_up_started_at, self._catch_up_until = math.inf, -math.inf
 
     def record_exchange(self) -> None:
         """Record that a peer has replied to a SYN with the states that this node lacked."""
@@ -97,16 +97,16 @@ class Participation:
             self._synced_at, self._state.now.monotonic + to_wait_seconds(SYNC_INTERVALS, self._interval_seconds)
         )
 
-    def record_transfer(self) -> None:
+    def record_deferred_states(self) -> None:
         """Record that a peer has more states for this node than fit in one message. One of them may be a claim."""
         now, wait_seconds = (
             self._state.now.monotonic,
-            max(TRANSFER_SECONDS, TRANSFER_INTERVALS * self._interval_seconds),
+            max(CATCH_UP_SECONDS, CATCH_UP_INTERVALS * self._interval_seconds),
         )
-        self._transfer_started_at = min(self._transfer_started_at, now)
+        self._catch_up_started_at = min(self._catch_up_started_at, now)
         if not self.may_lead:
-            self._transfer_until = min(
-                now + wait_seconds, self._transfer_started_at + TRANSFER_WAITS_MAX * wait_seconds
+            self._catch_up_until = min(
+                now + wait_seconds, self._catch_up_started_at + CATCH_UP_WAITS_MAX * wait_seconds
             )
 
     def record_probe(self) -> None:
@@ -165,14 +165,14 @@ class Participation:
         has_peers = bool(len(state.live_slots()))
         self._has_peers_since = min(self._has_peers_since, now) if has_peers else math.inf
         has_exchanged = self._synced_at < math.inf
-        # A transfer that has stalled or never ends counts as an exchange.
+        # Catching up counts as an exchange if it has stalled or never ends.
         gives_up_at = (
-            max(self._synced_at, self._transfer_until)
-            if has_exchanged or self._transfer_until == -math.inf
-            else self._transfer_until
+            max(self._synced_at, self._catch_up_until)
+            if has_exchanged or self._catch_up_until == -math.inf
+            else self._catch_up_until
         )
         is_synced = now >= gives_up_at or (has_exchanged and not np.any(table.in_use & (table.states_version == 0)))
-        is_alone = not has_peers and now >= max(self._alone_at, self._transfer_until)
+        is_alone = not has_peers and now >= max(self._alone_at, self._catch_up_until)
         unreached_at = self._has_peers_since + to_wait_seconds(UNREACHED_INTERVALS, self._interval_seconds)
         self.has_joined = self.has_joined or is_synced or is_alone or not self._found_members
         self.is_visible = self._was_reached or not has_peers
@@ -180,5 +180,5 @@ class Participation:
         self.may_lead = is_alone or is_in_grace or (self._was_reached and (is_synced or self.may_lead))
         self._is_complete = self._was_reached and self.may_lead
         self.has_changed |= before != (self.has_joined, self.is_visible, self.may_lead)
-        deadlines = () if self._is_complete else (self._alone_at, self._synced_at, self._transfer_until, unreached_at)
+        deadlines = () if self._is_complete else (self._alone_at, self._synced_at, self._catch_up_until, unreached_at)
         self._joining_due = min((deadline for deadline in deadlines if deadline > now), default=math.inf)

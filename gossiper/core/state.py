@@ -229,7 +229,7 @@ class ClusterState:
         self._change_states(slot, states, old)
         self._sign_local_state()
         # Deleted keys must not use up the limits, so the oldest tombstones give way.
-        while not is_within_state_limits(table.states[slot]) and (
+        while not is_within_state_limits(table.states[slot], version) and (
             versions := [value.version for value in table.states[slot].values() if value.deleted]
         ):
             self.purge_tombstones(min(versions))
@@ -483,7 +483,7 @@ class ClusterState:
         self._apply_identity(state.endpoint)
 
     def _install(self, slot: int, state: EndpointState, sender_slot: int | None) -> None:
-        """Initialize a slot for a new generation from ``state``, which may be a partial state."""
+        """Initialize a slot for a new generation from ``state``, which may be a delta."""
         table = self.table
         self._release_host_id(slot)
         self.saved_peers.drop(state.endpoint)
@@ -521,7 +521,7 @@ class ClusterState:
         if gc_version <= full_state.states_version:
             # The owner has purged these tombstones, and everything up to that version is known (invariant 4).
             states = {key: v for key, v in states.items() if not (v.deleted and v.version <= gc_version)}
-        if states != old_states and not is_within_state_limits(states):
+        if states != old_states and not is_within_state_limits(states, full_state.states_version):
             # Deltas with gaps have added keys without removing others. Peers would reject the relayed state.
             self.rejected["too_large"] += 1
             return False

@@ -40,7 +40,7 @@ class PortScan:
 
     async def call(self, peer: str, query: Callable[[], Awaitable[None]]) -> None:
         """Run ``query``, which calls ``peer``, when it is its turn, unless the call has become unnecessary."""
-        if peer not in self._seeds or peer == self._shadow.source:  # A transfer waits for each call that it makes.
+        if peer not in self._seeds or peer == self._shadow.source:  # The round waits for each call to its source.
             await query()
         elif peer not in self._pending_peers:
             self._pending_peers.add(peer)

@@ -146,7 +146,6 @@ class Startup:
             values=_build_initial_values(self._config, identity.host_id, endpoint, verdict),
             rng=self._rng,
             now=now,
-            transfers=shadow.transfers,
         )
         restore_departed_members(engine, saved_states)
         previous_generation = _find_previous_generation(identity, verdict, generation)
@@ -208,7 +207,6 @@ class Startup:
         _update_seeds(shadow, await self._seeds.reload())
         shadow.restart_timers(self._clock())
         scan = PortScan(shadow)
-        has_warned = False
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_seeds(shadow))]
@@ -219,9 +217,6 @@ class Startup:
                         query = partial(self._query_peer, shadow, peer, unique_syn)
                         pending_tasks.append(tasks.create_task(scan.call(peer, query)))
                     self._progress_event.clear()
-                    if shadow.link_warning and not has_warned:
-                        has_warned = True
-                        logger.warning("%s", shadow.link_warning)
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(self._config.interval_seconds):
                             await self._progress_event.wait()
@@ -260,7 +255,6 @@ class Startup:
         self.contacted_peers[peer] = None
         # Wait until the next retry is due, because a seed replies slowly when a hundred nodes start together.
         timeout_seconds = max(self._config.exchange_timeout_seconds, RETRY_INTERVALS * self._config.interval_seconds)
-        sent_at = self._clock().monotonic
         try:
             for _ in range(SELF_CONTACT_ATTEMPTS_MAX):
                 reply = await self._transport.send(peer, syn, timeout_seconds)
@@ -272,8 +266,6 @@ class Startup:
                 _exclude_alias(shadow, peer)
                 return
         except TransportError as error:
-            if error.reason == "deadline":
-                shadow.transfers.record_timeout(peer, self._clock().monotonic)
             if not error.retriable:
                 self._responsive_peers[peer] = True
             shadow.handle_failure(peer, error)
@@ -285,9 +277,8 @@ class Startup:
             shadow.handle_failure(peer, TransportError(repr(error), reason="internal_error"))
         else:
             if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
-                fraction = (self._clock().monotonic - sent_at) / timeout_seconds
                 self._responsive_peers[peer] = False
-                shadow.handle_ack(peer, reply, self._clock(), fraction)
+                shadow.handle_ack(peer, reply, self._clock())
             else:
                 message = f"another starting node also advertises {local_endpoint}"
                 shadow.handle_failure(peer, TransportError(message, reason="own_endpoint", retriable=False))

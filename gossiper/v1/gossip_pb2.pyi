@@ -164,13 +164,9 @@ class GossipDigestSyn(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     COMPACT_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
-    BUDGET_BYTES_FIELD_NUMBER: _builtins.int
-    CURSORS_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     """The sender's wall clock in Unix milliseconds. Both sides predict heartbeats from this time."""
     receiver: _builtins.str
-    budget_bytes: _builtins.int
-    """The size in bytes to which the responder limits the states in its ACK. 0 means 20,480."""
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
@@ -183,10 +179,6 @@ class GossipDigestSyn(_message.Message):
     def compact(self) -> Global___CompactDigests:
         """The compact form of the digests. It is sent only to peers whose CAPABILITIES state includes "compact"."""
 
-    @_builtins.property
-    def cursors(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cursor]:
-        """The states that the sender is receiving in pieces."""
-
     def __init__(
         self,
         *,
@@ -195,12 +187,10 @@ class GossipDigestSyn(_message.Message):
         digests: _abc.Iterable[Global___GossipDigest] | None = ...,
         compact: Global___CompactDigests | None = ...,
         receiver: _builtins.str = ...,
-        budget_bytes: _builtins.int = ...,
-        cursors: _abc.Iterable[Global___Cursor] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "budget_bytes", b"budget_bytes", "compact", b"compact", "cursors", b"cursors", "digests", b"digests", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "digests", b"digests", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -309,8 +299,6 @@ class GossipDigestAck(_message.Message):
     STATES_FIELD_NUMBER: _builtins.int
     DEFERRED_FIELD_NUMBER: _builtins.int
     COMPACT_FIELD_NUMBER: _builtins.int
-    PARTIAL_STATES_FIELD_NUMBER: _builtins.int
-    CURSORS_FIELD_NUMBER: _builtins.int
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     deferred: _builtins.int
@@ -335,14 +323,6 @@ class GossipDigestAck(_message.Message):
     def compact(self) -> Global___CompactAnswer:
         """The reply to a compact SYN. If it is set, `requests` and `heartbeats` contain only endpoints outside the census."""
 
-    @_builtins.property
-    def partial_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartialState]:
-        """The states that are sent in pieces. One whose last piece is not in this message also counts in `deferred`."""
-
-    @_builtins.property
-    def cursors(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cursor]:
-        """The states that the responder is receiving in pieces."""
-
     def __init__(
         self,
         *,
@@ -353,13 +333,11 @@ class GossipDigestAck(_message.Message):
         states: _abc.Iterable[Global___EndpointState] | None = ...,
         deferred: _builtins.int = ...,
         compact: Global___CompactAnswer | None = ...,
-        partial_states: _abc.Iterable[Global___PartialState] | None = ...,
-        cursors: _abc.Iterable[Global___Cursor] | None = ...,
         health_score: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "cursors", b"cursors", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "partial_states", b"partial_states", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,25 +406,21 @@ class GossipDigestAck2(_message.Message):
     SENDER_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
-    PARTIAL_STATES_FIELD_NUMBER: _builtins.int
     receiver: _builtins.str
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointState]: ...
-    @_builtins.property
-    def partial_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartialState]: ...
     def __init__(
         self,
         *,
         sender: Global___Sender | None = ...,
         states: _abc.Iterable[Global___EndpointState] | None = ...,
         receiver: _builtins.str = ...,
-        partial_states: _abc.Iterable[Global___PartialState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partial_states", b"partial_states", "receiver", b"receiver", "sender", b"sender", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["receiver", b"receiver", "sender", b"sender", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -464,7 +438,6 @@ class Rumour(_message.Message):
     CONVICTIONS_FIELD_NUMBER: _builtins.int
     USER_EVENTS_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
-    PARTIAL_STATES_FIELD_NUMBER: _builtins.int
     hops: _builtins.int
     """The count is 1 at the origin and grows by one per forward. A message with several updates carries the lowest count."""
     receiver: _builtins.str
@@ -478,8 +451,6 @@ class Rumour(_message.Message):
     def user_events(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserEvent]:
         """The application's events."""
 
-    @_builtins.property
-    def partial_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartialState]: ...
     def __init__(
         self,
         *,
@@ -489,11 +460,10 @@ class Rumour(_message.Message):
         convictions: _abc.Iterable[Global___Conviction] | None = ...,
         user_events: _abc.Iterable[Global___UserEvent] | None = ...,
         receiver: _builtins.str = ...,
-        partial_states: _abc.Iterable[Global___PartialState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["convictions", b"convictions", "hops", b"hops", "partial_states", b"partial_states", "receiver", b"receiver", "sender", b"sender", "states", b"states", "user_events", b"user_events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["convictions", b"convictions", "hops", b"hops", "receiver", b"receiver", "sender", b"sender", "states", b"states", "user_events", b"user_events"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -881,73 +851,6 @@ class EndpointState(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EndpointState: _TypeAlias = EndpointState  # noqa: Y015
-
-@_typing.final
-class PartialState(_message.Message):
-    """A state that lists all of its values, but holds only a piece of each text, which may be empty. The receiver applies
-    it once it knows all texts, from this message, from earlier ones or from the values that it already has.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STATE_FIELD_NUMBER: _builtins.int
-    OFFSETS_FIELD_NUMBER: _builtins.int
-    LENGTHS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def state(self) -> Global___EndpointState: ...
-    @_builtins.property
-    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each value, the position of its piece and the length of its whole text, in Unicode code points."""
-
-    @_builtins.property
-    def lengths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        state: Global___EndpointState | None = ...,
-        offsets: _abc.Iterable[_builtins.int] | None = ...,
-        lengths: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lengths", b"lengths", "offsets", b"offsets", "state", b"state"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PartialState: _TypeAlias = PartialState  # noqa: Y015
-
-@_typing.final
-class Cursor(_message.Message):
-    """The first code point that a node lacks of a state, whose values are ordered by (version, key)."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ENDPOINT_FIELD_NUMBER: _builtins.int
-    GENERATION_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    KEY_FIELD_NUMBER: _builtins.int
-    OFFSET_FIELD_NUMBER: _builtins.int
-    endpoint: _builtins.str
-    generation: _builtins.int
-    version: _builtins.int
-    key: _builtins.str
-    offset: _builtins.int
-    def __init__(
-        self,
-        *,
-        endpoint: _builtins.str = ...,
-        generation: _builtins.int = ...,
-        version: _builtins.int = ...,
-        key: _builtins.str = ...,
-        offset: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "key", b"key", "offset", b"offset", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Cursor: _TypeAlias = Cursor  # noqa: Y015
 
 @_typing.final
 class Value(_message.Message):

@@ -29,7 +29,6 @@ from gossiper import limits
 from gossiper.core.messages import (
     CompactDigests,
     Conviction,
-    Cursor,
     DigestColumns,
     EchoReply,
     EchoRequest,
@@ -43,7 +42,6 @@ from gossiper.core.messages import (
     IndirectEchoRequest,
     Int64Column,
     Message,
-    PartialState,
     Receipt,
     Removal,
     Reply,
@@ -56,6 +54,7 @@ from gossiper.core.messages import (
     ViewReply,
     ViewRequest,
     WatchRequest,
+    is_within_state_limits,
 )
 from gossiper.core.protocol import check_protocol_version
 from gossiper.core.versions import COUNTER_BITS
@@ -139,13 +138,7 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
     sender = _encode_sender(message.sender)
     match message:
         case GossipDigestSyn():
-            syn = gossip_pb2.GossipDigestSyn(
-                sender=sender,
-                as_of_ms=message.as_of_ms,
-                receiver=message.receiver,
-                budget_bytes=0 if message.budget_bytes == limits.BUDGET_BYTES_DEFAULT else message.budget_bytes,
-                cursors=map(_encode_cursor, message.cursors),
-            )
+            syn = gossip_pb2.GossipDigestSyn(sender=sender, as_of_ms=message.as_of_ms, receiver=message.receiver)
             _add_digests(syn.digests, message.digests)
             if message.compact is not None:
                 syn.compact.CopyFrom(encode_compact_digests(message.compact, message.as_of_ms))
@@ -157,8 +150,6 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
                 states=map(_encode_state, message.states),
                 deferred=message.deferred,
                 health_score=message.health_score,
-                partial_states=map(_encode_partial_state, message.partial_states),
-                cursors=map(_encode_cursor, message.cursors),
             )
             _add_digests(ack.requests, message.requests)
             _add_digests(ack.heartbeats, message.heartbeats)
@@ -167,10 +158,7 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
             return ack
         case GossipDigestAck2():
             return gossip_pb2.GossipDigestAck2(
-                sender=sender,
-                states=map(_encode_state, message.states),
-                partial_states=map(_encode_partial_state, message.partial_states),
-                receiver=message.receiver,
+                sender=sender, states=map(_encode_state, message.states), receiver=message.receiver
             )
 
 
@@ -185,7 +173,6 @@ def _encode_push_message(message: Rumour | Farewell | Removal) -> ProtobufMessag
                 convictions=map(_encode_conviction, message.convictions),
                 user_events=map(encode_user_event, message.user_events),
                 receiver=receiver,
-                partial_states=map(_encode_partial_state, message.partial_states),
             )
         case Farewell():
             return gossip_pb2.Farewell(sender=sender, state=_encode_state(message.state), receiver=receiver)
@@ -280,20 +267,6 @@ def _serialize_values(values: _Values) -> bytes:
 _serialize_cached_values: Final = lru_cache(maxsize=_CACHED_STATES_MAX)(_serialize_values)
 
 
-def _encode_partial_state(partial: PartialState) -> gossip_pb2.PartialState:
-    return gossip_pb2.PartialState(state=_encode_state(partial.state), offsets=partial.offsets, lengths=partial.lengths)
-
-
-def _encode_cursor(cursor: Cursor) -> gossip_pb2.Cursor:
-    return gossip_pb2.Cursor(
-        endpoint=cursor.endpoint,
-        generation=cursor.generation,
-        version=cursor.version,
-        key=cursor.key,
-        offset=cursor.offset,
-    )
-
-
 def _encode_conviction(conviction: Conviction) -> gossip_pb2.Conviction:
     return gossip_pb2.Conviction(
         endpoint=conviction.endpoint,
@@ -317,16 +290,7 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
     as_of_ms = check_number("as_of_ms", wire.as_of_ms)
     compact = decode_compact_digests(wire.compact, as_of_ms) if wire.HasField("compact") else None
     digests = _decode_digests("digests", wire.digests)
-    budget_bytes = wire.budget_bytes or limits.BUDGET_BYTES_DEFAULT
-    return GossipDigestSyn(
-        sender,
-        as_of_ms,
-        digests,
-        compact,
-        receiver=_decode_receiver(wire),
-        budget_bytes=min(max(budget_bytes, limits.BUDGET_BYTES_MIN), limits.STATES_BYTES_MAX),
-        cursors=_decode_cursors(wire.cursors),
-    )
+    return GossipDigestSyn(sender, as_of_ms, digests, compact, receiver=_decode_receiver(wire))
 
 
 def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> GossipDigestAck:
@@ -345,8 +309,6 @@ def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> Gossip
         decode_compact_reply(wire.compact, syn_digests)
         if syn_digests is not None and wire.HasField("compact")
         else None,
-        _decode_partial_states(wire.partial_states),
-        _decode_cursors(wire.cursors),
         _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
     )
 
@@ -354,12 +316,7 @@ def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> Gossip
 def decode_ack2(data: bytes) -> GossipDigestAck2:
     """Decode an ACK2."""
     wire = _parse(gossip_pb2.GossipDigestAck2, data)
-    return GossipDigestAck2(
-        _decode_sender(wire),
-        _decode_states(wire.states),
-        _decode_receiver(wire),
-        _decode_partial_states(wire.partial_states),
-    )
+    return GossipDigestAck2(_decode_sender(wire), _decode_states(wire.states), _decode_receiver(wire))
 
 
 def decode_saved_states(data: bytes) -> tuple[EndpointState, ...]:
@@ -376,7 +333,6 @@ def _decode_rumour(data: bytes) -> Rumour:
         _decode_convictions(wire.convictions),
         decode_user_events(wire.user_events),
         _decode_receiver(wire),
-        _decode_partial_states(wire.partial_states),
     )
 
 
@@ -531,7 +487,7 @@ def _decode_sender(message: _MessageWithSender) -> Sender:
 
 
 def _decode_receiver(message: _MessageWithReceiver) -> str:
-    check_size("the host id of the receiver", len(message.receiver.encode()), limits.VALUE_BYTES_MAX)
+    check_size("the host id of the receiver", len(message.receiver.encode()), limits.MANAGED_STATES_BYTES_MAX)
     return message.receiver
 
 
@@ -616,38 +572,6 @@ def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointSt
     return tuple(map(_decode_state, endpoints, wire))
 
 
-def _decode_partial_states(wire: Sequence[gossip_pb2.PartialState]) -> tuple[PartialState, ...]:
-    if not wire:
-        return ()
-    _check_count("partial states", len(wire), limits.TRANSFERS_MAX)
-    states = _decode_states([item.state for item in wire])
-    for state, item in zip(states, wire, strict=True):
-        if not len(state.values) == len(item.offsets) == len(item.lengths):
-            reject("invalid_field", f"the partial state of {state.endpoint} needs one offset and length per value")
-        for (key, value), offset, length in zip(state.values, item.offsets, item.lengths, strict=True):
-            if not offset + len(value.value) <= length <= (0 if value.deleted else limits.VALUE_BYTES_MAX):
-                reject("invalid_field", f"the piece of {key} of {state.endpoint} does not fit its length {length}")
-    return tuple(
-        PartialState(state, tuple(item.offsets), tuple(item.lengths)) for state, item in zip(states, wire, strict=True)
-    )
-
-
-def _decode_cursors(wire: Sequence[gossip_pb2.Cursor]) -> tuple[Cursor, ...]:
-    _check_count("cursors", len(wire), limits.TRANSFERS_MAX)
-    for item in wire:
-        check_size("the key of a cursor", len(item.key.encode()), limits.KEY_BYTES_MAX)
-    return tuple(
-        Cursor(
-            check_endpoint(item.endpoint),
-            check_number("generation of a cursor", item.generation, "invalid_generation"),
-            check_number("version of a cursor", item.version),
-            item.key,
-            item.offset,
-        )
-        for item in wire
-    )
-
-
 def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointState:
     generation, heartbeat = wire.generation, wire.heartbeat
     if not 1 <= generation < limits.INTEGER_MAX:
@@ -678,7 +602,7 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
     if len(wire.values) <= _CACHED_VALUES_MAX and len(data := wire.SerializeToString()) <= _CACHED_BYTES_MAX:
         values, latest_version = _decode_cached_values(data)
     else:
-        values, latest_version = _decode_values(endpoint, wire.values, from_version)
+        values, latest_version = _decode_values(wire)
     if latest_version >= version_end:
         key = next(key for key, value in values if value.version == latest_version)
         reject("invalid_field", f"version of {key} of {endpoint} must be below {version_end}, got {latest_version}")
@@ -698,17 +622,17 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
 
 @lru_cache(maxsize=_CACHED_STATES_MAX)
 def _decode_cached_values(state_data: bytes) -> tuple[_Values, int]:
-    wire = gossip_pb2.EndpointState.FromString(state_data)
-    return _decode_values(wire.endpoint, wire.values, wire.from_version)
+    return _decode_values(gossip_pb2.EndpointState.FromString(state_data))
 
 
-def _decode_values(endpoint: str, wire: Sequence[gossip_pb2.Value], from_version: int) -> tuple[_Values, int]:
+def _decode_values(wire: gossip_pb2.EndpointState) -> tuple[_Values, int]:
     """Return the validated values and their highest version, which the caller must compare with the heartbeat."""
-    if len(wire) > limits.STATES_PER_ENDPOINT_MAX:
-        reject("too_large", f"{endpoint} has {len(wire)} values, but the limit is {limits.STATES_PER_ENDPOINT_MAX}")
+    endpoint, from_version, count = wire.endpoint, wire.from_version, len(wire.values)
+    if count > limits.STATES_PER_ENDPOINT_MAX:
+        reject("too_large", f"{endpoint} has {count} values, but the limit is {limits.STATES_PER_ENDPOINT_MAX}")
     values: dict[str, VersionedValue] = {}
-    total_bytes = latest_version = 0
-    for item in wire[:]:  # A list is faster to iterate than a repeated field.
+    latest_version = 0
+    for item in wire.values[:]:  # A list is faster to iterate than a repeated field.
         key, value, version, deleted = item.key, item.value, item.version, item.deleted
         if len(key) > limits.KEY_BYTES_MAX:
             reject("too_large", f"key {quote(key)} of {endpoint} has more than {limits.KEY_BYTES_MAX} bytes")
@@ -716,21 +640,16 @@ def _decode_values(endpoint: str, wire: Sequence[gossip_pb2.Value], from_version
             reject("invalid_field", f"invalid key {quote(key)} in the state of {endpoint}")
         if key in values:
             reject("invalid_field", f"key {key} of {endpoint} occurs twice")
-        value_bytes = len(value) if value.isascii() else len(value.encode())
-        if value_bytes > limits.VALUE_BYTES_MAX:
-            reject(
-                "too_large", f"{key} of {endpoint} has {value_bytes} bytes, but the limit is {limits.VALUE_BYTES_MAX}"
-            )
         if deleted and value:
             reject("invalid_field", f"{key} of {endpoint} is deleted but still has a value")
         if version <= from_version:
             reject("invalid_field", f"version of {key} of {endpoint} must be above {from_version}, got {version}")
-        total_bytes += len(key) + value_bytes
         latest_version = max(latest_version, version)
         values[key] = VersionedValue(version, value, deleted, check_number("expires_at_ms", item.expires_at_ms))
-    if total_bytes > limits.ENDPOINT_STATES_BYTES_MAX:
+    if not is_within_state_limits(values, wire.states_version):
         reject(
             "too_large",
-            f"the states of {endpoint} have {total_bytes} bytes, but the limit is {limits.ENDPOINT_STATES_BYTES_MAX}",
+            f"the state of {endpoint} has more than {limits.METADATA_BYTES_MAX} bytes of metadata, or more than "
+            f"{limits.ENDPOINT_STATES_BYTES_MAX} bytes in total",
         )
     return tuple(values.items()), latest_version

@@ -50,6 +50,6 @@ def _decode_proof(event: gossip_pb2.UserEvent) -> EventProof | None:
         return None
     wire = event.proof
     check_size("the host id of a user event", len(wire.host_id.encode()), limits.KEY_BYTES_MAX)
-    check_size("the certificate of a user event", len(wire.certificate.encode()), limits.VALUE_BYTES_MAX)
+    check_size("the certificate of a user event", len(wire.certificate.encode()), limits.MANAGED_STATES_BYTES_MAX)
     check_size("the signature of a user event", len(wire.signature.encode()), limits.SIGNATURE_BYTES_MAX)
     return EventProof(wire.host_id, check_number("expires_at_ms", wire.expires_at_ms), wire.certificate, wire.signature)

@@ -31,6 +31,7 @@ import antientropy
 import peerkit.tls.credentials
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, limits
 from gossiper.cli.main import main as gossiper_main
+from gossiper.core.application_states import REPLACES_BYTES_MAX
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore_main
@@ -193,8 +194,8 @@ def test_encrypted_key_is_rejected(verifier: Tls) -> None:
 
 def test_longest_chains_fit_into_an_endpoint_state() -> None:
     signed_bytes_max = CHAIN_BYTES_MAX + limits.SIGNATURE_BYTES_MAX
-    assert signed_bytes_max < limits.VALUE_BYTES_MAX
-    assert limits.VALUE_BYTES_MAX + 2 * signed_bytes_max < limits.MANAGED_STATES_BYTES_MAX
+    removal_bytes_max = 2 * signed_bytes_max + 2 * REPLACES_BYTES_MAX  # The operator's order repeats REPLACES.
+    assert removal_bytes_max < limits.MANAGED_STATES_BYTES_MAX
 
 
 # -- chains that accompany signatures ----------------------------------------------------------------------------------

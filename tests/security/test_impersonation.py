@@ -340,7 +340,9 @@ def test_largest_events_are_forwarded_in_messages_within_the_size_limit() -> Non
     cluster = Cluster(3)
     cluster.run(5)
     cluster.dropped_request_types.add(Rumour)  # The first push and its repetitions are batched separately.
-    proof = EventProof("h" * limits.KEY_BYTES_MAX, 1, "c" * limits.VALUE_BYTES_MAX, "s" * limits.SIGNATURE_BYTES_MAX)
+    proof = EventProof(
+        "h" * limits.KEY_BYTES_MAX, 1, "c" * limits.MANAGED_STATES_BYTES_MAX, "s" * limits.SIGNATURE_BYTES_MAX
+    )
     events = tuple(UserEvent(UNKNOWN, "n" * 256, b"p" * 1024, 5, time, proof) for time in range(1, 257))
     for half in events[:128], events[128:]:
         cluster.dispatch(A, RequestReceived(Rumour(cluster.engines[B].state.sender, (), user_events=half)))
@@ -354,7 +356,7 @@ def test_largest_events_are_forwarded_in_messages_within_the_size_limit() -> Non
 
 @pytest.mark.parametrize("field", ["host_id", "certificate", "signature"])
 def test_oversized_proof_is_rejected(field: str) -> None:
-    change: dict[str, Any] = {field: "x" * (limits.VALUE_BYTES_MAX + 1)}
+    change: dict[str, Any] = {field: "x" * (limits.MANAGED_STATES_BYTES_MAX + 1)}
     event = UserEvent(A, "event", b"", 5, 1, replace(EventProof("", 1, "", ""), **change))
     with pytest.raises(PeerProtocolError, match="too_large"):
         codec.DECODERS["rumour"](codec.encode(Rumour(Sender("test", 2, A, 5), (), user_events=(event,))))

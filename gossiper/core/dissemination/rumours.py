@@ -34,7 +34,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.messages import Conviction, Rumour, UserEvent
+from gossiper.core.messages import Conviction, EndpointState, Rumour, UserEvent, measure_state, take_states
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 from gossiper.limits import HOPS_MAX, USER_EVENTS_BYTES_MAX
@@ -256,16 +256,20 @@ class Rumours:
 
     def _push(self, rumours: dict[Update, _Rumour]) -> list[Effect]:
         table = self._state.table
-        states = {
-            update: table.build_state(slot, min(rumour.from_version, table.states_version.item(slot)))
+        all_states = [
+            table.build_state(slot, min(rumour.from_version, table.states_version.item(slot)))
             for update, rumour in rumours.items()
             if isinstance(update, str) and (slot := table.find_slot(update)) is not None and table.generation[slot]
+        ]
+        # Small states go first, so that bulky metadata cannot displace a verdict. Digest exchanges deliver the rest.
+        states: dict[Update, EndpointState] = {
+            state.endpoint: state for state in take_states(sorted(all_states, key=measure_state))
         }
+        self.dropped_count += len(all_states) - len(states)
         effects: list[Effect] = []
         for peer in self._overlay.neighbors[: self._fanout]:
             news = {update: rumour for update, rumour in rumours.items() if peer not in rumour.known_by}
             if news:
-                # The engine cuts the message down to the budget of each receiver.
                 message = Rumour(
                     self._state.sender,
                     tuple(states[update] for update in news if update in states),

@@ -23,17 +23,21 @@ form of each exchange:
 
 An exchange that falls back from compact to plain digests is counted under both labels, and also in
 ``gossiper_exchanges_ended_plain_total``.
+
+A message carries whole states, up to ``limits.STATES_BYTES_MAX``. If more differ, it carries a random selection and the
+rest is *deferred*: it still differs in the next exchange, so neither node has to remember it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from itertools import chain
+from random import Random
 from typing import Final
 
 import numpy as np
 
-from gossiper.core.effects import Count, Effect, ReplyReceived, Send, SendReply, Warn
+from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
 from gossiper.core.exchange.census import Censuses, compute_cut
 from gossiper.core.exchange.compact import (
     EMPTY_COLUMN,
@@ -44,24 +48,21 @@ from gossiper.core.exchange.compact import (
     compare_compact,
     compare_reply,
 )
-from gossiper.core.exchange.transfers import Batch, Transfers, measure_state, pack_states
 from gossiper.core.messages import (
     SHADOW_GENERATION,
     CompactAnswer,
-    Cursor,
     DigestColumns,
     EndpointState,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
-    PartialState,
-    Rumour,
     Slots,
+    take_states,
 )
 from gossiper.core.quarantine import build_rejection_state, build_saved_state
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
-from gossiper.limits import BUDGET_BYTES_MIN, GENERATION_AHEAD_SECONDS_MAX, STATES_PER_MESSAGE_MAX, TRANSFERS_MAX
+from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -184,8 +185,8 @@ def resolve_requests(state: ClusterState, requests: DigestColumns) -> list[tuple
 class DigestExchange:
     """The initiator and responder logic of the digest exchange."""
 
-    def __init__(self, state: ClusterState, *, compact: bool, transfers: Transfers | None = None) -> None:
-        self.transfers = transfers or Transfers()
+    def __init__(self, state: ClusterState, rng: Random, *, compact: bool) -> None:
+        self._rng = rng
         self._state = state
         self._table = state.table
         self._compact = compact
@@ -204,116 +205,23 @@ class DigestExchange:
             if len(census):
                 compact, context = build_compact(self._table, census, as_of_ms)
                 digests = self._table.build_digests(census.uncovered_slots)
-                return self._add_hints(peer, GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context))
-        return self._add_hints(peer, self.build_plain_syn())
+                return GossipDigestSyn(self._state.sender, as_of_ms, digests, compact, context)
+        return self.build_plain_syn()
 
     def build_plain_syn(self) -> GossipDigestSyn:
         """Build a SYN with plain digests of all endpoints."""
         return GossipDigestSyn(self._state.sender, self._state.now.wall_ms, self._table.build_digests())
 
-    def _add_hints(self, peer: str, syn: GossipDigestSyn) -> GossipDigestSyn:
-        budget_bytes, cursors = self.transfers.get_budget(peer), self._collect_cursors()
-        return (
-            replace(syn, budget_bytes=budget_bytes, cursors=cursors)
-            if cursors or budget_bytes != syn.budget_bytes
-            else syn
-        )
-
     # -- states ------------------------------------------------------------------------------------------------------
 
-    def _collect_cursors(self) -> tuple[Cursor, ...]:
-        """Return the cursors of the transfers, after dropping those that a whole state has overtaken."""
-        for cursor in self.transfers.cursors:
-            if self._has_version(cursor.endpoint, cursor.generation, cursor.version):
-                self.transfers.drop(cursor.endpoint)
-        return self.transfers.cursors
-
-    def _has_version(self, endpoint: str, generation: int, version: int) -> bool:
-        table, slot = self._table, self._table.find_slot(endpoint)
-        return slot is not None and (int(table.generation[slot]), int(table.states_version[slot])) >= (
-            generation,
-            version,
-        )
-
-    def _pack(self, requests: list[tuple[int, int]], budget_bytes: int, cursors: tuple[Cursor, ...]) -> Batch:
-        """Build the (slot, from_version) states that fit one message. The next exchange requests the rest again."""
-        if not requests:
-            return Batch((), (), 0)
-        table, local_slot = self._table, self._state.local_slot
-        started_slots = {table.find_slot(cursor.endpoint) for cursor in cursors}
-        has_room = len(cursors) < TRANSFERS_MAX
-
-        def rank(slot: int, from_version: int) -> int:
-            # News must not wait behind a long transfer. Each peer then sends its own state, so that they do not all
-            # send the same one. A receiver that has no room for another transfer must finish those that it has begun.
-            size = sum(len(value.value) for value in table.states[slot].values() if value.version > from_version)
-            if size <= BUDGET_BYTES_MIN // 2 and has_room and slot not in started_slots:
-                return 0
-            return 1 if slot == local_slot and (has_room or slot in started_slots) else 3 - (slot in started_slots)
-
-        states = (table.build_state(*request) for request in sorted(requests, key=lambda request: rank(*request)))
-        return pack_states(states, len(requests), budget_bytes, cursors)
-
-    def assemble(self, message: GossipDigestAck | GossipDigestAck2 | Rumour) -> tuple[EndpointState, ...]:
-        """Return the whole states in ``message``, including those whose last missing piece it contains."""
-        return (*message.states, *self._assemble(message.partial_states, message.sender.endpoint))
-
-    def _assemble(self, partial_states: Iterable[PartialState], sender: str) -> Iterable[EndpointState]:
-        table = self._table
-        for partial_state in partial_states:
-            header, slot = partial_state.state, table.find_slot(partial_state.state.endpoint)
-            known_values, known_version = {}, 0
-            if slot is not None and header.generation == int(table.generation[slot]):
-                known_values, known_version = table.states[slot], int(table.states_version[slot])
-                self._state.apply_heartbeats(np.array([slot]), np.array([header.heartbeat]), sender)
-            if self._has_version(header.endpoint, header.generation, header.latest_version):
-                continue
-            state = self.transfers.receive(partial_state, known_values, self._state.now.monotonic)
-            if state is not None:
-                if state.from_version <= known_version:
-                    self.transfers.drop(state.endpoint)
-                yield state
-
-    def fit_rumour(self, peer: str, rumour: Rumour) -> Rumour:
-        """Return ``rumour`` cut down to the budget of ``peer``."""
-        if sum(map(measure_state, rumour.states)) <= self.transfers.get_budget(peer):
-            return rumour
-        # Several peers send the same rumour at once, so each sends only enough for the short values, such as STATUS.
-        batch = pack_states(sorted(rumour.states, key=measure_state), len(rumour.states), BUDGET_BYTES_MIN)
-        self.has_found_difference = True
-        return replace(rumour, states=batch.states, partial_states=batch.partial_states)
-
-    def fit_final_state(self, peer: str, state: EndpointState) -> EndpointState:
-        """Return this node's last ``state`` for ``peer``, which no later exchange will complete.
-
-        A large state omits only what the peer has acknowledged.
-        """
-        if measure_state(state) <= BUDGET_BYTES_MIN:
-            return state
-        slot = self._table.find_slot(peer)
-        acked_version = 0 if slot is None else int(self._table.acked_local_version[slot])
-        return self._table.build_state(self._state.local_slot, min(acked_version, state.states_version))
-
-    def record_reply(self, event: ReplyReceived) -> list[Warn]:
-        """Adapt the budget of a peer if it limited the states in the request or the reply."""
-        request, reply = event.request, event.reply
-        if isinstance(reply, GossipDigestAck):
-            # Smaller messages would only add to the load of a slow responder.
-            is_full = bool(reply.deferred) and not reply.health_score
-        elif isinstance(request, GossipDigestAck2 | Rumour):
-            states = (*request.states, *(partial.state for partial in request.partial_states))
-            is_full = 2 * sum(map(measure_state, states)) > self.transfers.get_budget(event.peer)
-        else:
-            is_full = False
-        now = self._state.now.monotonic
-        warnings = self.transfers.record_full_message(event.peer, event.deadline_fraction, now) if is_full else []
-        # Small states fill a message only after an outage or in a crowd of newcomers, and then the advice is wrong.
-        message = reply if isinstance(reply, GossipDigestAck) else request
-        return (
-            warnings
-            if isinstance(message, GossipDigestAck | GossipDigestAck2 | Rumour) and message.partial_states
-            else []
-        )
+    def _select_states(self, requests: list[tuple[int, int]]) -> tuple[EndpointState, ...]:
+        """Build the states for as many (slot, from_version) pairs as fit into one message."""
+        states = take_states(self._table.build_state(*request) for request in requests)
+        if len(states) == len(requests):
+            return states
+        # In any fixed order, states that keep changing or that the peer keeps rejecting would starve those behind them.
+        shuffled_requests = self._rng.sample(requests, len(requests))
+        return take_states(self._table.build_state(*request) for request in shuffled_requests)
 
     # -- ACK ---------------------------------------------------------------------------------------------------------
 
@@ -381,7 +289,7 @@ class DigestExchange:
         compact_reply: CompactAnswer | None,
         health_score: int,
     ) -> list[Effect]:
-        requests, deferred_saved_count = plain_differences.requests, 0
+        requests = plain_differences.requests
         if syn.sender.generation == SHADOW_GENERATION:
             # A starting node has no state to offer.
             requests = DigestColumns.empty()
@@ -389,13 +297,12 @@ class DigestExchange:
             # It treats every endpoint in the reply as confirmed, so omit those that may be fabricated.
             is_genuine = self._table.is_confirmed | self._table.is_gone
             states_to_send = [pair for pair in states_to_send if pair[0] == sender_slot or is_genuine[pair[0]]]
-        states, partial_states, deferred_count = self._pack(states_to_send, syn.budget_bytes, syn.cursors)
+        states = self._select_states(states_to_send)
+        deferred_count = len(states_to_send) - len(states)
         if syn.sender.generation == SHADOW_GENERATION:
-            saved_states, deferred_saved_count = self._build_saved_states(
-                syn, 0 if deferred_count else STATES_PER_MESSAGE_MAX - 1 - len(states)
-            )
-            states += saved_states
-        states += self._build_rejection(syn, (*states, *(partial.state for partial in partial_states)))
+            states, deferred_saved_count = self._add_saved_states(syn, states)
+            deferred_count += deferred_saved_count
+        states += self._build_rejection(syn, states)
         heartbeats = self._table.build_digests(plain_differences.heartbeats_to_send)
         if syn.sender.generation == SHADOW_GENERATION:
             # It takes an admission as proof that a member is running, so report only those that this node stands by.
@@ -410,10 +317,8 @@ class DigestExchange:
             requests,
             heartbeats,
             states,
-            deferred_count + deferred_saved_count,
+            deferred_count,
             compact_reply,
-            partial_states,
-            self._collect_cursors() if syn.sender.generation != SHADOW_GENERATION else (),
             health_score,
         )
         return [SendReply(ack), *_count_deferred_states(deferred_count)]
@@ -422,12 +327,14 @@ class DigestExchange:
         slot = self._table.find_slot(endpoint)
         return slot is not None and bool(self._table.liveness[slot] == LivenessCode.ALIVE)
 
-    def _build_saved_states(self, syn: GossipDigestSyn, count_max: int) -> tuple[tuple[EndpointState, ...], int]:
-        """Return the states of up to ``count_max`` saved peers that ``syn`` does not list, and the number deferred."""
+    def _add_saved_states(
+        self, syn: GossipDigestSyn, states: tuple[EndpointState, ...]
+    ) -> tuple[tuple[EndpointState, ...], int]:
+        """Fill up ``states`` with the saved peers that ``syn`` does not list. Also return the number deferred."""
         listed_endpoints = set(syn.digests.endpoints)
         peers = [peer for peer in self._state.saved_peers.all() if peer.endpoint not in listed_endpoints]
-        batch = peers[:count_max]
-        return tuple(build_saved_state(peer, self._interval_ms()) for peer in batch), len(peers) - len(batch)
+        all_states = take_states(chain(states, (build_saved_state(peer, self._interval_ms()) for peer in peers)))
+        return all_states, len(states) + len(peers) - len(all_states)
 
     def _build_rejection(self, syn: GossipDigestSyn, states: tuple[EndpointState, ...]) -> tuple[EndpointState, ...]:
         """Build a rejection notice if the sender's generation is quarantined, so that it can start a new one."""
@@ -451,11 +358,19 @@ class DigestExchange:
 
     # -- ACK2 --------------------------------------------------------------------------------------------------------
 
-    def handle_ack(self, called_peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
-        """Apply an ACK. Return effects that send any requested states, and a plain SYN if differences remain."""
+    def handle_ack(
+        self, called_peer: str, syn: GossipDigestSyn, ack: GossipDigestAck, *, was_fast: bool = False
+    ) -> list[Effect]:
+        """Apply an ACK.
+
+        ``was_fast`` is True if the ACK arrived long before its deadline, so that the link and the peer can take more.
+
+        Returns:
+            The effects that send any requested states, and a plain SYN if differences remain.
+        """
         # A seed name may resolve to many nodes, so continue with the node that replied.
         state, context, peer = self._state, syn.context, ack.sender.endpoint
-        state.apply(self.assemble(ack), ack.sender.endpoint)
+        updated_count = state.apply(ack.states, ack.sender.endpoint)
         if len(ack.heartbeats):
             slots = self._table.find_slots(ack.heartbeats.endpoints)
             is_current = (slots >= 0) & (self._table.generation[slots] == ack.heartbeats.generations)
@@ -471,22 +386,18 @@ class DigestExchange:
             state.apply_heartbeats(differences.newer_slots, differences.newer_heartbeats, ack.sender.endpoint)
             states_to_send = differences.states_to_send + states_to_send
             kind, differs = "compact", ack.compact.differs
-        self.has_found_difference |= bool(differs or states_to_send or ack.deferred or ack.partial_states)
-        budget_bytes = self.transfers.get_budget(peer)
-        states, partial_states, deferred_count = self._pack(states_to_send, budget_bytes, ack.cursors)
+        self.has_found_difference |= bool(differs or states_to_send or ack.deferred)
+        states = self._select_states(states_to_send)
         effects: list[Effect] = []
-        if states or partial_states:
-            effects.append(Send(peer, GossipDigestAck2(state.sender, states, partial_states=partial_states)))
-        effects += _count_deferred_states(deferred_count)
+        if states:
+            effects.append(Send(peer, GossipDigestAck2(state.sender, states)))
+        effects += _count_deferred_states(len(states_to_send) - len(states))
         effects.append(Count("gossiper_exchanges_total", kind, label_name="kind"))
         if differs:
-            effects += [
-                Count("gossiper_exchanges_ended_plain_total"),
-                Send(peer, self._add_hints(peer, self.build_plain_syn())),
-            ]
-        elif ack.deferred and budget_bytes > syn.budget_bytes:
-            # The link is fast, so do not wait for the next round. This ends when the budget stops growing.
-            effects.append(Send(peer, self.build_syn(peer)))
+            effects += [Count("gossiper_exchanges_ended_plain_total"), Send(peer, self.build_plain_syn())]
+        elif ack.deferred and updated_count and was_fast:
+            # One message per round would take minutes in a large cluster. Without an update, this could loop forever.
+            effects.append(Send(peer, self.build_plain_syn()))
         return effects
 
     def _record_peer_knowledge(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> None:

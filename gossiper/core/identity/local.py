@@ -47,12 +47,11 @@ from gossiper.core.state import ClusterState
 from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, tick_of, version_of
 from gossiper.errors import LifecycleError, PublishError
 from gossiper.limits import (
-    ENDPOINT_STATES_BYTES_MAX,
     GENERATION_AHEAD_SECONDS_MAX,
     KEY_BYTES_MAX,
     MANAGED_STATES_BYTES_MAX,
+    METADATA_BYTES_MAX,
     STATES_PER_ENDPOINT_MAX,
-    VALUE_BYTES_MAX,
 )
 
 #: The number of ticks for which tombstones are kept (a day at 1 s), unless they exceed the limits of a state first.
@@ -363,12 +362,8 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
             raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
         if value is not None and not isinstance(value, str):
             raise PublishError(f"the value of {key} must be a string, got {type(value).__name__}")
-        if value is not None and len(value.encode()) > VALUE_BYTES_MAX:
-            raise PublishError(
-                f"the value of {key} is too large: expected at most {VALUE_BYTES_MAX} bytes, got {len(value.encode())}"
-            )
     all_values = {key: value for key, value in {**existing, **values}.items() if value is not None}
-    # Managed keys have their own budget, so that a node can always announce that it is draining or leaving.
+    # Managed keys have their own limits, so that a node can always announce that it is draining or leaving.
     managed_values = {key: value for key, value in all_values.items() if key in MANAGED_KEYS}
     application_values = {key: value for key, value in all_values.items() if key not in MANAGED_KEYS}
     states_max = STATES_PER_ENDPOINT_MAX - len(MANAGED_KEYS)
@@ -377,13 +372,17 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
             f"too many application states: expected at most {states_max}, got {len(application_values)}; "
             "delete keys that are no longer needed"
         )
-    _check_size(application_values, ENDPOINT_STATES_BYTES_MAX - MANAGED_STATES_BYTES_MAX, "the application states")
-    _check_size(managed_values, MANAGED_STATES_BYTES_MAX, "the states managed by the gossiper")
-
-
-def _check_size(values: Mapping[str, str | None], bytes_max: int, description: str) -> None:
-    total_bytes = sum(len(key.encode()) + len((value or "").encode()) for key, value in values.items())
-    if total_bytes > bytes_max:
+    if (size_bytes := _measure_values(application_values)) > METADATA_BYTES_MAX:
         raise PublishError(
-            f"{description} are too large: expected at most {bytes_max} bytes in total, got {total_bytes}"
+            f"the metadata is too large: expected at most {METADATA_BYTES_MAX} bytes of keys and values in total, got "
+            f"{size_bytes}; delete keys that are no longer needed, or publish a reference to the data instead"
         )
+    if (size_bytes := _measure_values(managed_values)) > MANAGED_STATES_BYTES_MAX:
+        raise PublishError(
+            f"the states managed by the gossiper are too large: expected at most {MANAGED_STATES_BYTES_MAX} bytes in "
+            f"total, got {size_bytes}"
+        )
+
+
+def _measure_values(values: Mapping[str, str]) -> int:
+    return sum(len(key.encode()) + len(value.encode()) for key, value in values.items())

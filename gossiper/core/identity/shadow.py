@@ -28,7 +28,6 @@ from gossiper.core.application_states import (
     parse_status,
 )
 from gossiper.core.endpoints import parse_endpoint
-from gossiper.core.exchange.transfers import Transfers
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     SHADOW_GENERATION,
@@ -38,7 +37,6 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Sender,
     Signatures,
-    VersionedValue,
 )
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.roles import merge_job_runs
@@ -53,8 +51,8 @@ RETRY_INTERVALS: Final = 5
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
 #: The number of intervals without a new heartbeat after which a node is dead. Its last heartbeats spread in less time.
 STALL_INTERVALS: Final = 10
-#: The factor by which a round may exceed its timeout while the states keep arriving over a slow link.
-TRANSFER_TIMEOUT_FACTOR: Final = 20
+#: The factor by which a round may exceed its timeout while deferred states keep arriving.
+CATCH_UP_TIMEOUT_FACTOR: Final = 20
 #: The clock offset from most peers above which a warning is logged. NTP keeps clocks within a second.
 CLOCK_SKEW_WARNING_SECONDS: Final = 60
 #: The maximum number of peers that a message about clock skew lists.
@@ -169,9 +167,6 @@ class ShadowRound:
         self._complete_ack_count = 0
         self._is_incomplete = False
         """Whether the last ACK deferred states that did not fit."""
-        self.transfers = Transfers()
-        self.link_warning = ""
-        """A warning about a slow link for the operator, or an empty string."""
         self.source: str | None = None
         """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
         self._is_source_due = False
@@ -232,21 +227,14 @@ class ShadowRound:
                 for endpoint, peer in sorted({**self._saved_peers, **self._peers}.items())
             ]
         )
-        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests, cursors=self.transfers.cursors)
+        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests)
         return [
             # Any node at a seed address is acceptable, so those SYNs name no receiver.
-            (
-                peer,
-                replace(
-                    syn,
-                    receiver="" if peer in config.seeds else config.known_peers.get(peer, ""),
-                    budget_bytes=self.transfers.get_budget(peer),
-                ),
-            )
+            (peer, replace(syn, receiver="" if peer in config.seeds else config.known_peers.get(peer, "")))
             for peer in (self.targets if self.source is None else (self.source,))
         ]
 
-    def handle_ack(self, peer: str, ack: GossipDigestAck, now: Now, deadline_fraction: float = 0.0) -> None:
+    def handle_ack(self, peer: str, ack: GossipDigestAck, now: Now) -> None:
         """Process an ACK. ``peer`` is the address that was contacted, which may differ from the advertised one."""
         self.source = None if self.source == peer else self.source
         if ack.sender.cluster_name != self.config.cluster_name:
@@ -257,44 +245,27 @@ class ShadowRound:
             self._has_seed_alias |= ack.sender.endpoint != peer
             self._record_starting_peer(peer, ack.sender.endpoint)
             return
-        progress = self._count_progress()
-        assembled = [
-            self.transfers.receive(partial, self._get_values(partial.state), now.monotonic)
-            for partial in ack.partial_states
-        ]
-        self._is_incomplete = ack.deferred > 0 or None in assembled
+        self._is_incomplete = ack.deferred > 0
         self._complete_ack_count += not self._is_incomplete
+        known_versions = self._list_versions(ack.states)
         for state in ack.states:
-            self.transfers.keep(state, now.monotonic)
-        for state in (*ack.states, *filter(None, assembled)):
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
                 self._merge_state(state, now)
-        if self._is_incomplete:
-            self._adapt_budget(peer, ack, now, deadline_fraction)
-            if self._count_progress() > progress:
-                self._progressed_at = now.monotonic
-                if self.source is None and not self._complete_ack_count:
-                    self.source, self._is_source_due = peer, True
+        # Ask again immediately, but only after progress, because rejected states would be sent again without end.
+        if self._is_incomplete and self._list_versions(ack.states) != known_versions:
+            self._progressed_at = now.monotonic
+            if self.source is None and not self._complete_ack_count:
+                self.source, self._is_source_due = peer, True
         for index, endpoint in enumerate(ack.heartbeats.endpoints):
             known_node = self._peers.get(endpoint)
             if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
                 known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
                 known_node.record_verdict(int(ack.heartbeats.verdicts[index]), now)
 
-    def _adapt_budget(self, peer: str, ack: GossipDigestAck, now: Now, deadline_fraction: float) -> None:
-        if ack.health_score:
-            return  # Smaller messages would only add to the load of a slow member.
-        warnings = self.transfers.record_full_message(peer, deadline_fraction, now.monotonic)
-        if warnings and ack.partial_states:  # Small states are slow only because many nodes call the seed at once.
-            self.link_warning = warnings[0].text
-
-    def _count_progress(self) -> int:
-        return self.transfers.progress_count + len(self._peers) + len(self._saved_peers)
-
-    def _get_values(self, state: EndpointState) -> dict[str, VersionedValue]:
-        """Return the values that are already known for the endpoint and generation of ``state``."""
-        node = self._peers.get(state.endpoint)
-        return dict(node.state.values) if node is not None and node.state.generation == state.generation else {}
+    def _list_versions(self, states: Iterable[EndpointState]) -> list[tuple[int, int]]:
+        """Return the known generation and version of each endpoint in ``states``, omitting unknown endpoints."""
+        nodes = (self._peers.get(state.endpoint) or self._saved_peers.get(state.endpoint) for state in states)
+        return [(node.state.generation, node.state.states_version) for node in nodes if node is not None]
 
     def handle_failure(self, peer: str, error: TransportError) -> None:
         """Record that a SYN to ``peer`` failed."""
@@ -384,17 +355,17 @@ class ShadowRound:
         return self._join_unless_taken(now) if config.replace is None else self._decide_replacement(config.replace, now)
 
     def _is_receiving(self, now: Now) -> bool:
-        """Return True if a member has recently sent a part of the states, and the rest is worth waiting for.
+        """Return True if a member has recently sent some of the states, and the rest is worth waiting for.
 
         Raises:
             JoinError: If the states take too long. This node must not start a cluster of its own instead.
         """
         timeout_seconds, waited_seconds = self.config.timeout_seconds, now.monotonic - self._started_at
         is_receiving = now.monotonic - self._progressed_at < timeout_seconds
-        if is_receiving and waited_seconds >= TRANSFER_TIMEOUT_FACTOR * timeout_seconds:
+        if is_receiving and waited_seconds >= CATCH_UP_TIMEOUT_FACTOR * timeout_seconds:
             raise JoinError(
                 f"the members' states have not all arrived in {waited_seconds:.0f} s, because the link is too slow "
-                "for them; publish smaller values, or raise `shadow_timeout_seconds`"
+                "for them; publish less metadata, or raise `shadow_timeout_seconds`"
             )
         return is_receiving
 

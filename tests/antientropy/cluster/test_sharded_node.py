@@ -25,6 +25,7 @@ from antientropy.core.tombstones import Watermarks
 from antientropy.repair.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError
+from gossiper.limits import METADATA_BYTES_MAX
 
 
 @in_cluster
@@ -395,6 +396,18 @@ async def test_node_announces_its_store_in_its_first_message(cluster: ShardedClu
     assert "antientropy.roster" in dict(cluster[1].gossiper.config.metadata)
     with pytest.raises(LifecycleError, match="publish"):
         cluster[1].gossiper.add_metadata({"late": "value"})
+
+
+@in_cluster
+async def test_node_warns_if_the_application_leaves_no_room_for_its_keys(cluster: ShardedCluster) -> None:
+    config = GossipConfig(cluster_name="test", listen=cluster.endpoint(1))
+    used_bytes = len(f"DC{config.datacenter}RACK{config.rack}RELEASE_VERSION{config.release}")
+    used_bytes += len("antientropy.roster") + len("starting") + len("filler")
+    with patch("antientropy.cluster.exchange.logger") as roster_log, patch("antientropy.cluster.sharded.logger") as log:
+        await cluster.start(1, metadata={"filler": "x" * (METADATA_BYTES_MAX - used_bytes)})
+        await asyncio.sleep(5)
+    for logger in (roster_log, log):
+        assert str(METADATA_BYTES_MAX) in str(logger.log.call_args_list)
 
 
 async def split_evenly(cluster: ShardedCluster) -> None:

@@ -32,7 +32,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
 from gossiper.errors import PeerProtocolError, PublishError
-from gossiper.limits import STATES_PER_ENDPOINT_MAX, VALUE_BYTES_MAX
+from gossiper.limits import METADATA_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 
 A, B, C = "10.0.0.0:7000", "10.0.0.1:7000", "10.0.0.2:7000"
 
@@ -66,11 +66,11 @@ def test_publish_uses_one_version_per_call_and_merges_excess_calls() -> None:
     [
         ({}, "nothing"),
         ({"STATUS": "NORMAL"}, "reserved"),
-        ({"no key": "x"}, "invalid key"),
-        ({"k" * 300: "x"}, "invalid key"),
-        ({"big": "x" * (VALUE_BYTES_MAX + 1)}, "at most"),
-        ({f"k{n}": "" for n in range(STATES_PER_ENDPOINT_MAX)}, "application states"),
-        ({f"k{n}": "x" * VALUE_BYTES_MAX for n in range(17)}, "in total"),
+        ({"no key": "x"}, "invalid"),
+        ({"k" * 300: "x"}, "invalid"),
+        ({"big": "x" * METADATA_BYTES_MAX}, "bytes"),
+        ({f"k{n}": "" for n in range(STATES_PER_ENDPOINT_MAX)}, "many"),
+        ({f"k{n}": "é" * 512 for n in range(16)}, "bytes"),
     ],
 )
 def test_invalid_publish_is_rejected_without_changes(values: dict[str, str], keyword: str) -> None:
@@ -87,7 +87,7 @@ def test_tombstones_do_not_count_toward_state_limit() -> None:
     cluster.dispatch(A, Publish({f"k{n}": "" for n in range(240)}, 1))
     cluster.dispatch(A, Publish({f"k{n}": None for n in range(240)}, 2))
     cluster.dispatch(A, Publish({f"new{n}": "" for n in range(200)}, 3))
-    with pytest.raises(PublishError, match="application states"):
+    with pytest.raises(PublishError, match="many"):
         cluster.dispatch(A, Publish({f"more{n}": "" for n in range(50)}, 4))
 
 

@@ -22,7 +22,6 @@ from gossiper.core.messages import (
 )
 from gossiper.core.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
 from gossiper.errors import JoinError, LifecycleError
-from gossiper.limits import STATES_PER_MESSAGE_MAX
 from gossiper.wire import codec
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
@@ -171,11 +170,11 @@ def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> 
 
 
 def test_many_saved_peers_are_split_across_replies() -> None:
-    saved = [make_saved_peer(f"10.1.{n >> 8}.{n & 255}:7000") for n in range(STATES_PER_MESSAGE_MAX + 5)]
+    saved = [make_saved_peer(f"10.1.{n >> 8}.{n & 255}:7000") for n in range(2000)]
     cluster = Cluster(0)
     cluster.add(A, saved_peers=tuple(saved))
     first = send_syn(cluster, make_shadow_syn())
-    assert len(first.states) == STATES_PER_MESSAGE_MAX - 1
+    assert first.deferred
     assert len(get_saved_endpoints(first)) + first.deferred == len(saved)
     result = run_shadow_round(cluster, seeds=(A,), replace=saved[-1].endpoint)
     assert result.replaces == f"host-{saved[-1].endpoint},{GENERATION_C}"

@@ -291,14 +291,15 @@ async def test_member_known_only_from_disk_can_be_replaced(cluster: Members) -> 
 @pytest.mark.parametrize(("is_damaged", "others_leave"), [(False, False), (True, False), (False, True)])
 @cluster_of(4)
 async def test_removal_survives_restart_of_all_other_members(
-    cluster: Members, is_damaged: bool, others_leave: bool
+    cluster: Members, monkeypatch: pytest.MonkeyPatch, is_damaged: bool, others_leave: bool
 ) -> None:
     *nodes, victim = cluster.nodes
     await cluster.crash(victim)
     nodes[0].remove(victim.host_id)
-    # The combined states of these 20 members exceed the message size limit.
-    for number in range(20 if others_leave else 0):
-        states = tuple((f"k{n}", "x" * 14_500) for n in range(15))
+    # The combined states of these members exceed the size limit of the peers file.
+    monkeypatch.setattr("gossiper.member.persistence.MESSAGE_BYTES_MAX", 40_000)
+    for number in range(4 if others_leave else 0):
+        states = {"data": "x" * 14_500}
         leaving = await cluster.start_node(f"10.0.1.{number + 1}:7000", metadata=states)
         await cluster.wait_for_view(leaving, "alive", by=nodes[:1])
         await leaving.leave()

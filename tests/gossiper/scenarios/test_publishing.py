@@ -10,7 +10,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, Event, EventsMissed, LifecycleError, NotRunningError, PublishError, StateChanged
-from gossiper.limits import EVENT_QUEUE_MAX, STATES_PER_ENDPOINT_MAX, VALUE_BYTES_MAX
+from gossiper.limits import EVENT_QUEUE_MAX
 
 
 def publish_concurrently(member: AsyncGossiper, count: int = 40) -> list[asyncio.Task[int]]:
@@ -82,22 +82,6 @@ async def test_health_changes_propagate_to_peers(cluster: Members) -> None:
     await cluster.wait_until(lambda: health() == (True, "NORMAL"), timeout_seconds=1)
     await c.drain()
     await cluster.wait_until(lambda: health() == (False, "shutdown"), timeout_seconds=1)
-
-
-@cluster_of(3)
-async def test_member_at_state_limit_can_still_announce_draining(cluster: Members) -> None:
-    a, full, _ = cluster.nodes
-    with pytest.raises(PublishError, match="application states"):  # noqa: PT012 - only the last call raises
-        for n in range(STATES_PER_ENDPOINT_MAX):
-            await full.publish({f"job/{n}": "x"})
-    full.set_health(serving=False, reason="x" * (VALUE_BYTES_MAX - len("not_serving,")))
-    await cluster.converged()
-    await cluster.start_node()
-    await cluster.converged()
-    await full.drain()
-    view = a.member(full.endpoint)
-    assert view is not None
-    assert (view.status, view.get("HEALTH")) == ("shutdown", "not_serving,draining")
 
 
 # -- publishing during shutdown ---------------------------------------------------------------------------------------

@@ -41,6 +41,8 @@ from gossiper.core.messages import (
     ViewReply,
     ViewRequest,
     WatchRequest,
+    measure_state,
+    take_states,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK
 from gossiper.errors import PeerProtocolError
@@ -320,7 +322,7 @@ def make_rumour(*convictions: Conviction) -> Rumour:
         (Rumour(SENDER, (), 0), "invalid_field", "hops .* got 0"),
         (Rumour(SENDER, (), 65), "invalid_field", "hops .* got 65"),
         (Rumour(SENDER, (STATE, STATE)), "invalid_field", "twice"),
-        (Rumour(SENDER, (), receiver="x" * 20_000), "too_large", "receiver"),
+        (Rumour(SENDER, (), receiver="x" * 30_000), "too_large", "receiver"),
         (make_rumour(*(Conviction(endpoint, 1, 2, ()) for endpoint in MANY_ENDPOINTS)), "too_large", "257 convictions"),
         (make_rumour(Conviction(B, 1, 2, ()), Conviction(B, 1, 4, ())), "invalid_field", "twice"),
         (make_rumour(Conviction("b", 1, 2, ())), "invalid_field", "endpoint 'b'"),
@@ -533,9 +535,9 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
             r"key 'x+'\.\.\. of",
         ),
         (
-            make_values_change(("x", VersionedValue(17, "ü" * (limits.VALUE_BYTES_MAX // 2) + "v"))),
+            make_values_change(("x", VersionedValue(17, "ü" * (limits.METADATA_BYTES_MAX // 2)))),
             "too_large",
-            f"x of .* has {limits.VALUE_BYTES_MAX + 1} bytes",
+            "metadata",
         ),
         (
             make_values_change(*((f"x{i}", VersionedValue(17, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX + 1))),
@@ -543,9 +545,9 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
             "257 values",
         ),
         (
-            make_values_change(*((f"x{i}", VersionedValue(17, "v" * limits.VALUE_BYTES_MAX)) for i in range(16))),
+            make_values_change(("HEALTH", VersionedValue(17, "v" * limits.ENDPOINT_STATES_BYTES_MAX))),
             "too_large",
-            "the states of .* have",
+            "total",
         ),
     ],
 )
@@ -555,16 +557,26 @@ def test_invalid_state_is_rejected(change: dict[str, Any], reason: str, detail: 
     assert_rejected(reason, detail, dataclasses.replace(ACK2, states=(valid, invalid)))
 
 
-def test_maximum_values_are_accepted() -> None:
+def test_largest_state_is_accepted_and_fits_into_a_message() -> None:
     maximum = limits.INTEGER_MAX - 1
+    value = VersionedValue(maximum, "v" * 60, expires_at_ms=maximum)
+    items = [(f"x{i:03}", value) for i in range(limits.STATES_PER_ENDPOINT_MAX - 1)]
+    remaining_bytes = limits.ENDPOINT_STATES_BYTES_MAX - 64 * len(items) - len("HEALTH")
+    items.append(("HEALTH", dataclasses.replace(value, value="v" * remaining_bytes)))
     heartbeat = maximum // COUNTERS_PER_TICK
-    items = [(f"x{i}" + "k" * 250, VersionedValue(maximum, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX - 1)]
-    items.append(("v" * limits.KEY_BYTES_MAX, VersionedValue(maximum, "v" * limits.VALUE_BYTES_MAX)))
     state = EndpointState(
-        B, maximum, limits.INTERVAL_MS_MAX, heartbeat, 0, maximum, tuple(items), gc_version=maximum, reset=True
+        B, maximum, limits.INTERVAL_MS_MAX, heartbeat, 0, maximum, tuple(items), maximum, True, maximum
     )
     message = GossipDigestAck2(dataclasses.replace(SENDER, cluster_name="c" * 128), (state,))
-    assert codec.decode_ack2(codec.encode(message)) == message
+    data = codec.encode(message)
+    assert codec.decode_ack2(data) == message
+    state_bytes = len(data) - len(codec.encode(dataclasses.replace(message, states=())))
+    assert state_bytes <= measure_state(state) < limits.STATES_BYTES_MAX // 2
+
+
+def test_sender_cannot_fit_more_states_into_a_message_than_a_receiver_accepts() -> None:
+    smallest_state = dataclasses.replace(STATE, endpoint="a:1", values=())
+    assert len(take_states([smallest_state] * limits.STATES_PER_MESSAGE_MAX)) < limits.STATES_PER_MESSAGE_MAX
 
 
 def test_duplicate_endpoint_in_states_is_rejected() -> None:

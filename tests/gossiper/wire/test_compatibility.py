@@ -38,8 +38,6 @@ VALUES = (
     ("old", m.VersionedValue(130, "", deleted=True)),
 )
 STATE = m.EndpointState(A, GENERATION, 1000, 9, 0, 130, VALUES, gc_version=16, reset=True, verdict=3)
-PARTIAL_STATES = (m.PartialState(m.EndpointState(B, 5, 500, 8, 16, 18, VALUES[1:2]), (4,), (20,)),)
-CURSORS = (m.Cursor(B, 5, 18, "city", 4),)
 SYMBOLS = np.array([19] * 30 + [20] * 8 + [0, 1], dtype=np.uint8)
 COMPACT_SYN = m.GossipDigestSyn(
     SENDER,
@@ -66,12 +64,12 @@ SILENT_MEMBERS = (m.SilentMember(B, 5, 1500), m.SilentMember(C, 6))
 USER_EVENTS = (m.UserEvent(B, "deploy", b"v2", 5, 1),)
 OPINION = m.Opinion(A, m.Liveness.SUSPECT, 6, 8, 1.5, 2.5, monitoring=True, suspecting=True)
 MESSAGES: Final[dict[str, m.Message]] = {
-    "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, DIGESTS, receiver="b", budget_bytes=4096, cursors=CURSORS),
+    "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, DIGESTS, receiver="b"),
     "syn.compact": COMPACT_SYN,
-    "ack": m.GossipDigestAck(SENDER, AS_OF_MS, DIGESTS, DIGESTS, (STATE,), 2, None, PARTIAL_STATES, CURSORS),
+    "ack": m.GossipDigestAck(SENDER, AS_OF_MS, DIGESTS, DIGESTS, (STATE,), 2),
     "ack.compact": m.GossipDigestAck(SENDER, AS_OF_MS, COMPACT_SYN.digests, COMPACT_SYN.digests, (), 0, COMPACT_ANSWER),
-    "ack2": m.GossipDigestAck2(SENDER, (STATE,), "b", PARTIAL_STATES),
-    "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b", PARTIAL_STATES),
+    "ack2": m.GossipDigestAck2(SENDER, (STATE,), "b"),
+    "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b"),
     "farewell": m.Farewell(SENDER, STATE, "b"),
     "removal": m.Removal(SENDER, replace(STATE, endpoint=B), "b"),
     "receipt": m.Receipt(2),
