@@ -65,7 +65,7 @@ class Rejection:
     cause: Cause = Cause.PERMANENT
 
 
-class RowsRejectedError(DatabaseError):
+class UnwritableRowsError(DatabaseError):
     """A statement failed because of some of its rows, so that it may succeed for the others."""
 
     def __init__(self, reason: str, cause: Cause = Cause.PERMANENT, *, database: str = "") -> None:

@@ -28,9 +28,9 @@ from gossiper_tools.tablediff.errors import (
     ConnectionLostError,
     Rejection,
     Risk,
-    RowsRejectedError,
     TableRejectedError,
     TablesError,
+    UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import U64, Elements, is_in
 from gossiper_tools.tablediff.names import find_name
@@ -280,7 +280,7 @@ class TableJob:
         for change in batch.changes:
             try:
                 encoded_rows[change.key] = batch.encode(change)
-            except RowsRejectedError as error:
+            except UnwritableRowsError as error:
                 self.rejections[change.key] = error.rejection
         changes = [change for change in batch.changes if change.key in encoded_rows]
         return replace(batch, changes=changes, encoded_rows=encoded_rows)

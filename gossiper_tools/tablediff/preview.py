@@ -14,7 +14,7 @@ from typing import Any, Final, TextIO
 import numpy as np
 
 from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target
-from gossiper_tools.tablediff.errors import Rejection, RowsRejectedError
+from gossiper_tools.tablediff.errors import Rejection, UnwritableRowsError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
 from gossiper_tools.tablediff.schema import Field
@@ -262,7 +262,7 @@ def _find_parents(
         query = f"select {columns} from {target.render_source(parent)} where {condition}"
         try:
             return {normalize_row(convert_row(parsers, raw), fields) for raw in database.stream(query, parameters)}
-        except RowsRejectedError:  # A value is not valid for the parent's type.
+        except UnwritableRowsError:  # A value is not valid for the parent's type.
             database.refresh()
             return set()
 

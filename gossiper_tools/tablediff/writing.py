@@ -30,7 +30,7 @@ from gossiper_tools.tablediff.errors import (
     DatabaseError,
     Rejection,
     Risk,
-    RowsRejectedError,
+    UnwritableRowsError,
 )
 from gossiper_tools.tablediff.schema import Field, Table
 from gossiper_tools.tablediff.spool import RowSpool
@@ -246,7 +246,7 @@ class Writer:
                         rejections |= self.write([replace(batch, changes=changes)])
                     return rejections
             rejection = UNRESOLVED
-        except RowsRejectedError as error:  # The failure cannot be attributed to a row, as with a deadlock.
+        except UnwritableRowsError as error:  # The failure cannot be attributed to a row, as with a deadlock.
             rejection = error.rejection
         finally:
             with suppress(DatabaseError):
@@ -428,7 +428,7 @@ class _Attempt:
 
             def write() -> None:
                 if not parts or not batches[0].target.write_together(action, parts):
-                    raise RowsRejectedError("the rows cannot be written in one statement")
+                    raise UnwritableRowsError("the rows cannot be written in one statement")
 
             return self._try(batches[0].target, write) is None
 
@@ -488,14 +488,14 @@ class _Attempt:
             The reason for the rejection, or None on success.
 
         Raises:
-            RowsRejectedError: The database rolled back the whole transaction, as MySQL does after a deadlock.
+            UnwritableRowsError: The database rolled back the whole transaction, as MySQL does after a deadlock.
             ConnectionLostError: The connection failed.
         """
         execute, rejection = target.database.execute, None
         execute("savepoint tablediff")
         try:
             write()
-        except RowsRejectedError as error:
+        except UnwritableRowsError as error:
             rejection = error.rejection
             try:
                 execute("rollback to savepoint tablediff")

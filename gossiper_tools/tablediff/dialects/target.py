@@ -13,7 +13,7 @@ from functools import cache, cached_property
 from typing import Any, Final
 
 from gossiper_tools.tablediff.dialects.base import Database
-from gossiper_tools.tablediff.errors import Cause, Risk, RowsRejectedError, TableRejectedError
+from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Column, Field, Kind, Selection, Table
 from gossiper_tools.tablediff.values import Converter, Invalid, RawValue, Row, convert_row, format_value
@@ -217,17 +217,19 @@ class Target(ABC):
 
         def encode_or_reject(value: Any) -> Any:
             if type(value) is Invalid:
-                raise RowsRejectedError(f"column {field.name}: {quote_value(value)} is not a valid {field.kind} value")
+                raise UnwritableRowsError(
+                    f"column {field.name}: {quote_value(value)} is not a valid {field.kind} value"
+                )
             try:
                 return encode(value)
             except (ArithmeticError, RecursionError, ValueError) as error:
                 reason = "it is not valid Unicode" if isinstance(error, UnicodeError) else error
-                raise RowsRejectedError(f"column {field.name} cannot hold {quote_value(value)}: {reason}") from error
+                raise UnwritableRowsError(f"column {field.name} cannot hold {quote_value(value)}: {reason}") from error
 
         return encode_or_reject
 
     def encode(self, row: Row) -> Parameters:
-        """Convert a source row to one parameter per compared field, or raise :class:`RowsRejectedError`."""
+        """Convert a source row to one parameter per compared field, or raise :class:`UnwritableRowsError`."""
         return convert_row(self._encoders, row)
 
     def encode_locator(self, locator: Row) -> Parameters:
@@ -354,10 +356,10 @@ class Target(ABC):
         """Call :meth:`execute_rows`.
 
         Raises:
-            RowsRejectedError: The database rejected a row, or a statement matched more or fewer rows than intended.
+            UnwritableRowsError: The database rejected a row, or a statement matched more or fewer rows than intended.
         """
         if (count := self.execute_rows(action, fields, rows)) != len(rows):
-            raise RowsRejectedError(f"its key matches {count} rows instead of one", Cause.CONCURRENT)
+            raise UnwritableRowsError(f"its key matches {count} rows instead of one", Cause.CONCURRENT)
 
     def write_together(
         self, action: Action, parts: Sequence[tuple[Target, Sequence[Field], Sequence[Parameters]]]

@@ -23,8 +23,8 @@ from gossiper_tools.tablediff.errors import (
     ConnectionLostError,
     DatabaseError,
     ReadInterruptedError,
-    RowsRejectedError,
     TableRejectedError,
+    UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import SUBTABLES, U64, Elements, Iblt
 from gossiper_tools.tablediff.names import TableName
@@ -259,7 +259,7 @@ class Mysql(Server):
         """Return the number of matched rows.
 
         Raises:
-            RowsRejectedError: The server rejected a row or issued a warning, which means that it altered a value.
+            UnwritableRowsError: The server rejected a row or issued a warning, which means that it altered a value.
         """
         with self._open_cursor() as cursor:
             count, warning_count = cursor.execute(b";".join(statements)), cursor.warning_count
@@ -267,7 +267,7 @@ class Mysql(Server):
                 count, warning_count = count + cursor.rowcount, warning_count + cursor.warning_count
         if warning_count:
             # Only the last statement's warnings can be fetched. The caller isolates the row and then gets its warning.
-            raise RowsRejectedError(
+            raise UnwritableRowsError(
                 "; ".join(row[2] for row in self.execute("show warnings")), database=self.display_name
             )
         return int(count)
@@ -276,11 +276,11 @@ class Mysql(Server):
         """Return the encoded query.
 
         Raises:
-            RowsRejectedError: The query is so long that the server would close the connection.
+            UnwritableRowsError: The query is so long that the server would close the connection.
         """
         data = query.encode(errors="surrogateescape")
         if len(data) + _PACKET_OVERHEAD_BYTES > getattr(self, "_packet_bytes_max", 2**30):
-            raise RowsRejectedError(
+            raise UnwritableRowsError(
                 f"a statement of {len(data):,} bytes exceeds max_allowed_packet ({self._packet_bytes_max:,}); increase"
                 " that setting",
                 database=self.display_name,
@@ -571,7 +571,7 @@ class Mysql(Server):
             if code in _READ_INTERRUPTED_CODES:
                 raise ReadInterruptedError(message) from error
             if cause := _CAUSE_BY_CODE.get(code):
-                raise RowsRejectedError(reason, cause, database=self.display_name) from error
+                raise UnwritableRowsError(reason, cause, database=self.display_name) from error
             raise DatabaseError(message) from error
 
 

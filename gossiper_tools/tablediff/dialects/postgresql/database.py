@@ -24,8 +24,8 @@ from gossiper_tools.tablediff.errors import (
     DatabaseError,
     ReadInterruptedError,
     Risk,
-    RowsRejectedError,
     TableRejectedError,
+    UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import CELL_DTYPE, SUBTABLES, Elements, Iblt
 from gossiper_tools.tablediff.names import TableName
@@ -457,7 +457,7 @@ class Postgresql(Server):
             if state in _READ_INTERRUPTED_SQLSTATES:
                 raise ReadInterruptedError(message) from error
             if cause := _CAUSE_BY_SQLSTATE.get(state) or _CAUSE_BY_SQLSTATE.get(state[:2]):
-                raise RowsRejectedError(reason, cause, database=self.display_name) from error
+                raise UnwritableRowsError(reason, cause, database=self.display_name) from error
             if state in ("42P01", "42883", "42704"):
                 message += "; tables, functions and types outside pg_catalog must be schema-qualified"
             raise DatabaseError(message) from error

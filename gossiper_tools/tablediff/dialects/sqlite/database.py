@@ -29,8 +29,8 @@ from gossiper_tools.tablediff.errors import (
     Cause,
     DatabaseError,
     ReadInterruptedError,
-    RowsRejectedError,
     TableRejectedError,
+    UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import U64, Elements, Iblt
 from gossiper_tools.tablediff.names import TableName
@@ -432,7 +432,7 @@ class Sqlite(Database):
             name = getattr(error, "sqlite_errorname", "")
             if isinstance(error, sqlite3.IntegrityError | sqlite3.DataError):
                 cause = _CAUSE_BY_ERROR_NAME.get(name, Cause.PERMANENT)
-                raise RowsRejectedError(str(error), cause, database=self.display_name) from error
+                raise UnwritableRowsError(str(error), cause, database=self.display_name) from error
             error_type = ReadInterruptedError if name == "SQLITE_INTERRUPT" else DatabaseError
             raise error_type(f"{self.display_name}: {error}") from error
 
