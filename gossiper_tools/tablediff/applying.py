@@ -1,4 +1,4 @@
-"""Writes the planned changes of several tables to one database, in an order that satisfies its constraints.
+"""Writes the planned changes of several tables to the target database, in an order that satisfies its constraints.
 
 A pass deletes rows from the children up, and then writes rows from the parents down. Rows that a constraint rejects
 are retried in the next pass. When passes stop making progress, the rest is tried in one joint transaction.
@@ -26,13 +26,11 @@ _JOINT_ROWS_MAX: Final = 1_000_000
 
 
 class Applier:
-    """Applies the changes of ``jobs`` to the database with the index ``side``."""
+    """Applies the changes of ``jobs`` to the target database."""
 
-    def __init__(self, jobs: Sequence[TableJob], side: int) -> None:
-        self._side = side
-        self._jobs = sort_parents_first(jobs, side)
-        self._job_by_target = {job.targets[side]: job for job in self._jobs}
-        self._change_sets = {job: job.change_sets[side] for job in self._jobs}
+    def __init__(self, jobs: Sequence[TableJob]) -> None:
+        self._jobs = sort_parents_first(jobs)
+        self._job_by_target = {job.target: job for job in self._jobs}
         self._writer = Writer(self._record_commit)
 
     def apply(self) -> None:
@@ -46,31 +44,29 @@ class Applier:
                 return
 
     def _count_pending(self) -> int:
-        return sum(len(changes.keys) for job, changes in self._change_sets.items() if job.error is None)
+        return sum(len(job.changes.keys) for job in self._jobs if job.error is None)
 
     def _run_pass(self) -> None:
         for job in reversed(self._jobs):
-            self._write_table(job, self._change_sets[job].delete_keys)
+            self._write_table(job, job.changes.delete_keys)
         for job in self._jobs:
-            self._write_table(job, self._change_sets[job].upsert_keys)
+            self._write_table(job, job.changes.upsert_keys)
         self._keep_retryable_rows()
 
     def _write_table(self, job: TableJob, keys: U64) -> None:
         if job.error is None:
             started_at = time.monotonic()
             with job.catch_errors():
-                for batch in job.build_batches(self._side, keys):
+                for batch in job.build_batches(keys):
                     self._write([batch], is_joint=False)
             job.writing_seconds += time.monotonic() - started_at
 
     def _run_joint_transaction(self) -> None:
-        jobs = [job for job in self._jobs if job.error is None and len(self._change_sets[job].keys)]
+        jobs = [job for job in self._jobs if job.error is None and len(job.changes.keys)]
         started_at = time.monotonic()
         try:
             with ExitStack() as stack:
-                batches = [
-                    batch for job in jobs for batch in job.build_batches(self._side, self._change_sets[job].keys, stack)
-                ]
+                batches = [batch for job in jobs for batch in job.build_batches(job.changes.keys, stack)]
                 if batches:
                     self._write(batches, is_joint=True)
         except ConnectionLostError:
@@ -91,9 +87,9 @@ class Applier:
                 rejections[key] = rejection
 
     def _keep_retryable_rows(self) -> None:
-        for job, changes in self._change_sets.items():
+        for job in self._jobs:
             retryable = [key for key, item in job.rejections.items() if item.cause in (Cause.REFERENCE, Cause.UNIQUE)]
-            self._change_sets[job] = changes.exclude_keys(np.setdiff1d(changes.keys, np.array(retryable, np.uint64)))
+            job.changes = job.changes.exclude_keys(np.setdiff1d(job.changes.keys, np.array(retryable, np.uint64)))
 
     def _record_commit(self, batches: Sequence[Batch], is_confirmed: bool) -> None:
         for job in self._jobs:

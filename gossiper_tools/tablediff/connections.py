@@ -88,14 +88,14 @@ class DatabasePair:
 
 @contextmanager
 def open_databases(
-    urls: tuple[str, str], *, allow: Collection[str] = (), writable: Collection[int] = ()
+    urls: tuple[str, str], *, allow: Collection[str] = (), writable: int | None = None
 ) -> Iterator[DatabasePair]:
     """Open both databases, and close them on exit.
 
     Args:
         urls: The URLs of databases A and B.
         allow: The names of the risks that the user accepts.
-        writable: The indices of the databases that may be written.
+        writable: The index of the database that may be written, if any.
 
     Yields:
         The connections.
@@ -110,8 +110,8 @@ def open_databases(
         )
     risks = frozenset(map(Risk, allow))
     with (
-        open_database(urls[0], writable=0 in writable, allowed_risks=risks) as first,
-        open_database(urls[1], writable=1 in writable, allowed_risks=risks) as second,
+        open_database(urls[0], writable=writable == 0, allowed_risks=risks) as first,
+        open_database(urls[1], writable=writable == 1, allowed_risks=risks) as second,
     ):
         pair = DatabasePair((first, second))
         if (pairs := _open_pairs.get()) is not None:

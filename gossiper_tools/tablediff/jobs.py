@@ -12,12 +12,6 @@ import numpy as np
 
 from gossiper_tools.tablediff.catalog import TableRequest
 from gossiper_tools.tablediff.comparison import TablePair
-from gossiper_tools.tablediff.conflicts import (
-    ChangeSets,
-    find_possible_key_collisions,
-    plan_by_source,
-    plan_by_timestamp,
-)
 from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.dialects import create_target
 from gossiper_tools.tablediff.dialects.base import batch_keys
@@ -33,7 +27,6 @@ from gossiper_tools.tablediff.errors import (
     UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import U64, Elements, is_in
-from gossiper_tools.tablediff.names import find_name
 from gossiper_tools.tablediff.spool import RowSpool
 from gossiper_tools.tablediff.values import Row, format_value
 from gossiper_tools.tablediff.writing import BATCH_BYTES_MAX, LOOKUP_VALUES_MAX, MODIFIED, Batch, Change
@@ -41,29 +34,42 @@ from gossiper_tools.tablediff.writing import BATCH_BYTES_MAX, LOOKUP_VALUES_MAX,
 #: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
 ROWS_PER_BATCH: Final = 5_000
 
-_SAME_TIMESTAMP: Final = Rejection("both versions of the row have the same timestamp")
-_ONLY_ON_ONE_SIDE: Final = Rejection(
-    "it exists in only one database, so it may be new there or deleted in the other; specify the column that marks"
-    " deleted rows with --deleted, or choose a database with --source"
-)
-_KEY_COLLISION: Final = Rejection(
-    "the two databases may have assigned this key to different new rows; change the key of one row, or choose a"
-    " database with --source"
-)
 _OUTSIDE_CONDITION: Final = Rejection("the row that would be overwritten does not match --where")
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
-    """The options that decide which rows are repaired, and which version of a row wins."""
+class RepairSettings:
+    """The settings that all tables of a repair share."""
 
-    source: int | None
-    """The index of the authoritative database, or None if the newest version wins."""
-    newest: str | None
-    deleted: str | None
+    source: int
+    """The index of the authoritative database: 0 for A, or 1 for B."""
     where: str | None
     lag_seconds: float
     is_dry_run: bool
+
+    @property
+    def target(self) -> int:
+        """The index of the database that is written."""
+        return 1 - self.source
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ChangeSet:
+    """The changes that make the target table match the source table."""
+
+    upsert_keys: U64
+    """The keys of the rows to insert or update."""
+    delete_keys: U64
+    """The keys of the rows to delete."""
+
+    @property
+    def keys(self) -> U64:
+        """The keys of all rows to insert, update or delete."""
+        return np.concatenate((self.upsert_keys, self.delete_keys))
+
+    def exclude_keys(self, keys: U64) -> ChangeSet:
+        """Return the changes whose keys are not in ``keys``."""
+        return ChangeSet(*(part[~is_in(part, keys)] for part in (self.upsert_keys, self.delete_keys)))
 
 
 class TableJob:
@@ -71,21 +77,20 @@ class TableJob:
 
     Attributes:
         difference: The rows that differed at the last comparison.
-        change_sets: The rows that remain to be written in each database.
-        targets: The table in each database that has to be written, by the index of that database.
+        changes: The rows that remain to be written.
         rejections: The reason why a row was not written, by key.
         counts: The number of rows that were written, by action.
         unconfirmed_count: The number of rows in a commit that the database has not confirmed.
         error: The error that ended the repair of this table.
     """
 
-    def __init__(self, request: TableRequest, connections: DatabasePair, policy: Policy) -> None:
+    def __init__(self, request: TableRequest, connections: DatabasePair, settings: RepairSettings) -> None:
         self.request: Final = request
         self._connections = connections
-        self._policy = policy
+        self._settings = settings
         self.difference = TableDifference.union([])
-        self.change_sets: ChangeSets = plan_by_source(self.difference, 0)
-        self.targets: Final[dict[int, Target]] = {}
+        self.changes = ChangeSet(np.empty(0, np.uint64), np.empty(0, np.uint64))
+        self._target: Target | None = None
         self.rejections: dict[int, Rejection] = {}
         self.counts: Final[Counter[Action]] = Counter()
         self.unconfirmed_count = 0
@@ -93,6 +98,17 @@ class TableJob:
         self.error: TablesError | None = None
         self._unsettled_count = 0
         self._written_before_comparison: int | None = None
+
+    @property
+    def has_target(self) -> bool:
+        """Whether :attr:`target` is available. A table is inspected for writing only once a row must be written."""
+        return self._target is not None
+
+    @property
+    def target(self) -> Target:
+        """The table that is written."""
+        assert self._target is not None  # noqa: S101 - This only narrows the type.
+        return self._target
 
     @property
     def is_verified(self) -> bool:
@@ -117,26 +133,15 @@ class TableJob:
         self._connections.refresh()  # An open snapshot would block other sessions, including our own SQLite writer.
 
     def open(self) -> None:
-        """Read the schema, and check the key and the columns that the policy names."""
-        self._filtered_pair = self.request.open(self._connections, self._policy.where)
+        """Read the schema, and check the key."""
+        self._filtered_pair = self.request.open(self._connections, self._settings.where)
         self.pair: TablePair = self._filtered_pair.without_filter()
-        self._timestamp_index = self._find_field(self._policy.newest)
-        self._find_field(self._policy.deleted)
         self.pair.check_keys()
-
-    def _find_field(self, name: str | None) -> int | None:
-        if name is None:
-            return None
-        for selection in self.pair.selections:
-            names = [field.name for field in selection.fields]
-            if (match := find_name(name, names)) is not None:
-                return names.index(match)
-        raise TableRejectedError(f"{self.pair.selections[0].table.name} has no compared column {name}")
 
     def compare(self) -> None:
         """Compare the tables, and forget the rejections of the rows that have changed since the last comparison."""
         # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
-        difference, unsettled = self.pair.settle(self._filtered_pair.find_difference(), self._policy.lag_seconds)
+        difference, unsettled = self.pair.settle(self._filtered_pair.find_difference(), self._settings.lag_seconds)
         if len(difference.keys) or self.counts.total():
             self._check_columns()
         if self.rejections:
@@ -161,10 +166,10 @@ class TableJob:
         return len(self.difference.keys) > sum(item.cause is not Cause.CONCURRENT for item in self.rejections.values())
 
     def plan(self) -> None:
-        """Decide which rows to write to which database, and check that those tables can be written.
+        """Decide which rows to write, and check that the target table can be written.
 
         Raises:
-            TableRejectedError: A table cannot be written safely.
+            TableRejectedError: The table cannot be written safely.
         """
         if len(self.difference.keys) and not self.pair.selections[0].key:
             raise TableRejectedError(
@@ -172,90 +177,63 @@ class TableJob:
                 " that identify a row with --key"
             )
         futile = [key for key, rejection in self.rejections.items() if rejection.cause is Cause.PERMANENT]
-        source = self._policy.source
-        change_sets = self._plan_by_timestamp() if source is None else plan_by_source(self.difference, source)
-        first, second = (
-            changes.exclude_keys(np.array(futile, np.uint64)).exclude_keys(self._reject_unselected(side, changes.keys))
-            for side, changes in enumerate(change_sets)
-        )
-        self.change_sets = first, second
-        databases, selections = self.pair.databases, self._filtered_pair.selections
-        for side, changes in enumerate(self.change_sets):
-            if len(changes.keys) and side not in self.targets:
-                self.targets[side] = create_target(
-                    WriteRequest(
-                        databases[side],
-                        selections[side],
-                        databases[1 - side],
-                        selections[1 - side],
-                        is_copy=source is not None,
-                        is_dry_run=self._policy.is_dry_run,
-                    )
+        source_keys, target_keys = self._source_elements.keys, self._target_elements.keys
+        changes = ChangeSet(source_keys, target_keys[~is_in(target_keys, source_keys)])
+        self.changes = changes.exclude_keys(np.array(futile, np.uint64)).exclude_keys(self._reject_unselected())
+        if len(self.changes.keys) and self._target is None:
+            source, target = self._settings.source, self._settings.target
+            databases, selections = self.pair.databases, self._filtered_pair.selections
+            self._target = create_target(
+                WriteRequest(
+                    databases[target],
+                    selections[target],
+                    databases[source],
+                    selections[source],
+                    is_dry_run=self._settings.is_dry_run,
                 )
-
-    def _reject(self, keys: U64, rejection: Rejection) -> U64:
-        self.rejections.update(dict.fromkeys(keys.tolist(), rejection))
-        return keys
-
-    def _get_elements(self, side: int) -> Elements:
-        return (self.difference.first, self.difference.second)[side]
-
-    def _reject_unselected(self, side: int, keys: U64) -> U64:
-        """Reject the rows that exist in the table ``side`` outside the user's condition, and return their keys."""
-        if self._policy.where is None:
-            return keys[:0]
-        existing = np.sort(keys[is_in(keys, self._get_elements(side).keys)])
-        selected = self.pair.databases[side].fetch_elements_by_key(self._filtered_pair.selections[side], existing)
-        return self._reject(np.setdiff1d(existing, selected.keys), _OUTSIDE_CONDITION)
-
-    def _plan_by_timestamp(self) -> ChangeSets:
-        difference, (selection, _), index = self.difference, self.pair.selections, self._timestamp_index or 0
-        if selection.has_integer_key and len(difference.keys):
-            key = self.pair.databases[0].quote(selection.key[0].name)
-            query = (
-                f"select {key} from {selection.table.sql_name} order by {key} desc limit {len(difference.first) + 1}"
             )
-            highest_keys = np.array([row[0] for row in self.pair.databases[0].execute(query)], np.int64).view(np.uint64)
-            collisions = find_possible_key_collisions(difference, highest_keys)
-            difference = difference.exclude_keys(self._reject(collisions, _KEY_COLLISION))
-        if self._policy.deleted is None:
-            unpaired = np.concatenate((difference.only_first, difference.only_second))
-            difference = difference.exclude_keys(self._reject(unpaired, _ONLY_ON_ONE_SIDE))
-        first, second = (replace(side, fields=(*side.key, side.fields[index])) for side in self.pair.selections)
-        rows = TablePair(self._connections, (first, second)).fetch_rows(difference.changed)
-        change_sets = plan_by_timestamp(
-            difference, ((key, format_value(a[-1]), format_value(b[-1])) for key, a, b in rows if a and b)
-        )
-        planned = np.concatenate([changes.keys for changes in change_sets])
-        self._reject(np.setdiff1d(difference.keys, planned), _SAME_TIMESTAMP)
-        return change_sets
 
-    def build_batches(self, side: int, keys: U64, stack: ExitStack | None = None) -> Iterator[Batch]:
-        """Yield the batches that write the source rows with ``keys`` to the table ``side``.
+    @property
+    def _source_elements(self) -> Elements:
+        return (self.difference.first, self.difference.second)[self._settings.source]
+
+    @property
+    def _target_elements(self) -> Elements:
+        return (self.difference.first, self.difference.second)[self._settings.target]
+
+    def _reject_unselected(self) -> U64:
+        """Reject the differing rows that the target has outside the user's condition, and return their keys."""
+        existing, side = self._target_elements.keys, self._settings.target
+        if self._settings.where is None:
+            return existing[:0]
+        selected = self.pair.databases[side].fetch_elements_by_key(self._filtered_pair.selections[side], existing)
+        unselected = np.setdiff1d(existing, selected.keys)
+        self.rejections.update(dict.fromkeys(unselected.tolist(), _OUTSIDE_CONDITION))
+        return unselected
+
+    def build_batches(self, keys: U64, stack: ExitStack | None = None) -> Iterator[Batch]:
+        """Yield the batches that make the target's rows with ``keys`` match the source.
 
         A row that has changed since it was compared, or that the target cannot hold, is rejected instead. A batch can
         be used until the next one is requested or, if a ``stack`` is given, until that is closed.
         """
-        target, selections = self.targets.get(side), self.pair.selections
-        for chunk in batch_keys(selections[side], np.sort(keys)) if target else ():
-            assert target is not None  # noqa: S101 - This only narrows the type.
+        source, selection = self.pair.databases[self._settings.source], self.pair.selections[self._settings.source]
+        for chunk in batch_keys(selection, np.sort(keys)):
             with ExitStack() as own_stack:
-                rows = (stack or own_stack).enter_context(
-                    self.pair.databases[1 - side].fetch_rows(selections[1 - side], chunk)
-                )
-                target.wait_for_replication()
+                rows = (stack or own_stack).enter_context(source.fetch_rows(selection, chunk))
+                self.target.wait_for_replication()
                 changes_by_action: defaultdict[Action, list[Change]] = defaultdict(list)
-                for action, change in self._list_changes(side, chunk, rows):
+                for action, change in self._list_changes(chunk, rows):
                     changes_by_action[action].append(change)
                 for action, changes in changes_by_action.items():
-                    for batch in map(self._encode_rows, _split_batch(Batch(target, action, changes, rows))):
+                    for batch in map(self._encode_rows, _split_batch(Batch(self.target, action, changes, rows))):
                         if batch.changes:  # Batches that are used together must not all be in memory.
                             yield batch if stack is None else replace(batch, encoded_rows={})
 
-    def _list_changes(self, side: int, keys: U64, rows: RowSpool) -> Iterator[tuple[Action, Change]]:
-        target = self.targets[side]
-        digests, source_digests = (self._get_elements(index).get_digests(keys) for index in (side, 1 - side))
-        locators = self._fetch_locators(side, np.array(list(digests), np.uint64))
+    def _list_changes(self, keys: U64, rows: RowSpool) -> Iterator[tuple[Action, Change]]:
+        target = self.target
+        digests, source_digests = self._target_elements.get_digests(keys), self._source_elements.get_digests(keys)
+        locators = self._fetch_locators(np.array(list(digests), np.uint64))
         partial_row = None
         if target.kept_fields and Risk.PARTIAL_ROWS not in target.database.allowed_risks:
             partial_row = Rejection(
@@ -264,10 +242,12 @@ class TableJob:
             )
         for key in keys.tolist():
             action = Action.INSERT if key not in digests else Action.UPDATE if key in source_digests else Action.DELETE
-            if rows.get_digest(key) != source_digests.get(key) or (key in digests and key not in locators):
+            # The action follows from the comparison. It would delete a row that the source has gained since then.
+            has_source_changed = rows.get_digest(key) != source_digests.get(key)
+            has_left_target = key in digests and key not in locators
+            if has_source_changed or has_left_target:
                 self.rejections[key] = MODIFIED
-            elif partial_row and (action is Action.INSERT or self._policy.newest):
-                # With the newer timestamp, the row would look current although its other columns are stale.
+            elif partial_row and action is Action.INSERT:
                 self.rejections[key] = partial_row
             else:
                 yield action, Change(key, digests.get(key), locators.get(key, ()))
@@ -285,12 +265,12 @@ class TableJob:
         changes = [change for change in batch.changes if change.key in encoded_rows]
         return replace(batch, changes=changes, encoded_rows=encoded_rows)
 
-    def _fetch_locators(self, side: int, keys: U64) -> dict[int, Row]:
-        """Return the key values of existing rows exactly as the table ``side`` stores them."""
-        selection = self.pair.selections[side]
+    def _fetch_locators(self, keys: U64) -> dict[int, Row]:
+        """Return the key values of existing rows exactly as the target stores them."""
+        selection = self.pair.selections[self._settings.target]
         if selection.has_integer_key or not len(keys):
             return {key: (value,) for key, value in zip(keys.tolist(), keys.view(np.int64).tolist(), strict=True)}
-        with self.pair.databases[side].fetch_rows(selection, keys, self.targets[side].locator_fields) as rows:
+        with self.target.database.fetch_rows(selection, keys, self.target.locator_fields) as rows:
             return {key: rows.load(key) for key in keys.tolist() if key in rows}
 
     def describe_rows(self, keys: Sequence[int]) -> Iterator[tuple[dict[str, str | None], str]]:
@@ -315,9 +295,9 @@ def _split_batch(batch: Batch) -> Iterator[Batch]:
     yield replace(batch, changes=batch.changes[start:])
 
 
-def sort_parents_first(jobs: Sequence[TableJob], side: int) -> list[TableJob]:
-    """Return the jobs that write to the database ``side`` in foreign-key order. A cycle is broken anywhere."""
-    pending = {job: job.targets[side] for job in jobs if side in job.targets and job.error is None}
+def sort_parents_first(jobs: Sequence[TableJob]) -> list[TableJob]:
+    """Return the jobs that have something to write, in foreign-key order. A cycle is broken anywhere."""
+    pending = {job: job.target for job in jobs if job.has_target and job.error is None}
     ordered: list[TableJob] = []
     while pending:
         names = {target.table.name for target in pending.values()}
@@ -330,4 +310,4 @@ def sort_parents_first(jobs: Sequence[TableJob], side: int) -> list[TableJob]:
             ordered.append(job)
             del pending[job]
     # A table without foreign keys comes last, because a trigger that is allowed to fire may maintain it.
-    return sorted(ordered, key=lambda job: not (job.targets[side].outgoing or job.targets[side].incoming))
+    return sorted(ordered, key=lambda job: not (job.target.outgoing or job.target.incoming))

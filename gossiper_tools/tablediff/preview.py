@@ -35,24 +35,22 @@ _UNCHECKED: Final = Rejection("its foreign keys can be checked only after it is 
 _NEEDS_REINSERT: Final = Rejection("it must be deleted and inserted again, which --apply does")
 
 
-def preview(jobs: Sequence[TableJob], side: int, script: TextIO | None) -> None:
-    """Count the changes to the database ``side`` in ``jobs``, and write their statements to ``script``."""
-    referenced = _predict_rejections(jobs, side)
-    if not (jobs := sort_parents_first(jobs, side)):
+def preview(jobs: Sequence[TableJob], script: TextIO | None) -> None:
+    """Count the changes of ``jobs``, and write their statements to ``script``."""
+    referenced = _predict_rejections(jobs)
+    if not (jobs := sort_parents_first(jobs)):
         return
-    target = jobs[0].targets[side]
+    target = jobs[0].target
     begin, end = target.render_script_frame()
     # A row with children is deleted last, when they have been deleted or moved, so that no cascade can run.
     early, late, upserts = [], [], []
     for job in jobs:
-        changes = job.change_sets[side].exclude_keys(np.array(list(job.rejections), np.uint64))
-        is_referenced = np.array(
-            [(job.targets[side], key) in referenced for key in changes.delete_keys.tolist()], np.bool_
-        )
+        changes = job.changes.exclude_keys(np.array(list(job.rejections), np.uint64))
+        is_referenced = np.array([(job.target, key) in referenced for key in changes.delete_keys.tolist()], np.bool_)
         early.append((job, changes.delete_keys[~is_referenced]))
         late.append((job, changes.delete_keys[is_referenced]))
         upserts.append((job, changes.upsert_keys))
-    statements = (line for job, keys in (*early, *upserts, *late[::-1]) for line in _render_changes(job, side, keys))
+    statements = (line for job, keys in (*early, *upserts, *late[::-1]) for line in _render_changes(job, keys))
     if script is None:
         for _ in statements:  # Rendering also counts the changes and collects the notes.
             pass
@@ -62,10 +60,8 @@ def preview(jobs: Sequence[TableJob], side: int, script: TextIO | None) -> None:
         script.writelines(f"{line};\n" for line in lines)
     for job in jobs:
         label = job.request.label
-        script.writelines(_render_comment(f"{label}: {note}") for note in job.targets[side].notes.values())
-        for key, reason in job.describe_rows(
-            [key for key in job.change_sets[side].keys.tolist() if key in job.rejections]
-        ):
+        script.writelines(_render_comment(f"{label}: {note}") for note in job.target.notes.values())
+        for key, reason in job.describe_rows([key for key in job.changes.keys.tolist() if key in job.rejections]):
             names = ", ".join(f"{name} {value}" for name, value in key.items())
             script.write(_render_comment(f"{label}: {names} skipped: {reason}"))
 
@@ -74,9 +70,9 @@ def _render_comment(text: str) -> str:
     return f"-- {escape_controls(text)}\n"  # A line break in a name or a value would end the comment.
 
 
-def _render_changes(job: TableJob, side: int, keys: U64) -> Iterator[str]:
-    target = job.targets[side]
-    for batch in job.build_batches(side, keys):
+def _render_changes(job: TableJob, keys: U64) -> Iterator[str]:
+    target = job.target
+    for batch in job.build_batches(keys):
         job.counts[batch.action] += len(batch.changes)
         if batch.action is Action.UPDATE and not target.updated_fields:
             continue
@@ -88,23 +84,23 @@ def _render_changes(job: TableJob, side: int, keys: U64) -> Iterator[str]:
             yield from target.render_sequence_updates(batch.action, batch.load_rows())
 
 
-def _predict_rejections(jobs: Sequence[TableJob], side: int) -> set[_Node]:
+def _predict_rejections(jobs: Sequence[TableJob]) -> set[_Node]:
     """Record the rows that foreign keys rule out in their jobs, and return the deletions of rows with children."""
     while True:
-        ordered = sort_parents_first(jobs, side)
-        forecast = _Forecast([job.targets[side] for job in ordered])
+        ordered = sort_parents_first(jobs)
+        forecast = _Forecast([job.target for job in ordered])
         for job in ordered:
-            target = job.targets[side]
+            target = job.target
             with job.catch_errors():
                 is_needed = any((target.incoming, target.outgoing, target.guarded_columns, target.sequence_positions))
-                for batch in job.build_batches(side, job.change_sets[side].keys) if is_needed else ():
+                for batch in job.build_batches(job.changes.keys) if is_needed else ():
                     forecast.add(batch)
                     if batch.action is not Action.DELETE:  # A missing privilege must surface before the script starts.
                         target.render_sequence_updates(batch.action, batch.load_rows())
             target.sequence_positions = dict.fromkeys(target.sequence_positions)
         if not any(job.error for job in ordered):  # Otherwise the forecast relies on changes that will not be made.
             break
-    job_by_target = {job.targets[side]: job for job in ordered}
+    job_by_target = {job.target: job for job in ordered}
     for (target, key), rejection in forecast.resolve().items():
         job_by_target[target].rejections[key] = rejection
     return forecast.referenced

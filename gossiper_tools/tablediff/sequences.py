@@ -30,16 +30,15 @@ class SequenceState:
 
 
 def plan_advance(
-    sequence: SequenceState, values: Iterable[int], *, source_start: int | None, is_copy: bool
+    sequence: SequenceState, values: Iterable[int], *, source_start: int | None
 ) -> tuple[int | None, int | None]:
     """Decide whether a sequence must move because ``values`` were written to its column.
 
     Args:
         sequence: The sequence of the table that was written.
         values: The values that were written.
-        source_start: The first value of the other database's sequence, if it is known. If it lies ahead of our own
+        source_start: The first value of the source's sequence, if it is known. If it lies ahead of our own
             first value, it marks the beginning of that site's range.
-        is_copy: Whether the other database is authoritative. An unused sequence then skips a gap of any size.
 
     Returns:
         The value to set the sequence to, and the nearest value that the sequence will still run into. Each is None if
@@ -56,7 +55,8 @@ def plan_advance(
         last_step = count_steps(source_start) - 1
     reached = None
     for step in steps:
-        can_skip_gap = reached is None and is_copy and not sequence.is_used
+        # An unused sequence belongs to a fresh copy, which has no range of its own to stay in.
+        can_skip_gap = reached is None and not sequence.is_used
         if step > last_step or (step - (reached or 0) > GAP_STEPS_MAX and not can_skip_gap):
             return _to_value(sequence, reached), _to_value(sequence, step)
         reached = step

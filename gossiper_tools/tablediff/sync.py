@@ -1,4 +1,4 @@
-"""Repairs tables in two databases by comparing them, writing the differing rows, and comparing them again."""
+"""Repairs tables by comparing them with their source, writing the differing rows, and comparing them again."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, pl
 from gossiper_tools.tablediff.connections import make_async, open_databases
 from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Risk, TablesError
-from gossiper_tools.tablediff.jobs import Policy, TableJob
+from gossiper_tools.tablediff.jobs import RepairSettings, TableJob
 from gossiper_tools.tablediff.preview import preview
 
 #: The maximum number of times that the differing rows are written and the tables are compared again.
@@ -41,9 +41,9 @@ class TableRepair:
 
     Attributes:
         table: The name of the table.
-        inserted: The number of rows inserted in either database.
-        updated: The number of rows updated in either database.
-        deleted: The number of rows deleted in either database.
+        inserted: The number of rows inserted in the target.
+        updated: The number of rows updated in the target.
+        deleted: The number of rows deleted from the target.
         remaining: The number of rows that still differ. In a dry run, this includes the rows that would be repaired.
         unrepaired_rows: Up to 20 of the rows that could not be repaired, with the reasons.
         writing_seconds: The time spent reading and writing the repaired rows, excluding the comparisons.
@@ -80,9 +80,7 @@ def repair(
     url_b: str,
     *,
     table: NameSpec,
-    source: Literal["A", "B"] | None = None,
-    newest: str | None = None,
-    deleted: str | None = None,
+    source: Literal["A", "B"],
     key: Sequence[str] = (),
     columns: Sequence[str] = (),
     exclude_columns: Sequence[str] = (),
@@ -93,11 +91,10 @@ def repair(
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
 ) -> TableRepair:
-    """Synchronize a table between two databases.
+    """Make a table in one database equal to its copy in the ``source`` database, which is never written.
 
-    Conflicts are resolved in favor of either one database (``source``) or the most recently modified row
-    (``newest``). A row is written only if it has not changed since it was compared, and it is read back and verified
-    before it is committed. The tables are then compared again, and rows that changed in the meantime are repaired too.
+    A row is written only if it has not changed since it was compared, and it is read back and verified before it is
+    committed. The tables are then compared again, and rows that changed in the meantime are repaired too.
 
     ``repair_async`` takes the same arguments and runs in a worker thread. Cancelling it stops the repair.
 
@@ -106,9 +103,6 @@ def repair(
         url_b: The URL of database B.
         table: The table name, schema-qualified if it is not in the default schema, or a pair of its names in A and B.
         source: The authoritative database. Rows that exist only in the other database are deleted from it.
-        newest: The column that holds each row's modification time. The row with the later time wins.
-        deleted: The column that marks deleted rows, for use with ``newest``. Without it, rows that exist in only one
-            database are skipped, because they may be either new or deleted.
         key: The columns that identify a row. The default is a unique key of either table.
         columns: The columns to compare and write in addition to the key. Defaults to all columns.
         exclude_columns: The columns to leave out. A missing row is inserted only if no column of its table is left out.
@@ -125,7 +119,7 @@ def repair(
         The number of rows written (or to be written, in a dry run), and the rows that could not be repaired.
 
     Raises:
-        ValueError: Both or neither of ``source`` and ``newest`` were given, or another argument is invalid.
+        ValueError: An argument is invalid.
         TypeError: A list of columns was given as a single string.
         DatabaseError: A database is unreachable or a query failed. Committed batches remain, and a note on the
             exception says how many rows they contain.
@@ -148,8 +142,6 @@ def repair(
         (url_a, url_b),
         tables=[table],
         source=source,
-        newest=newest,
-        deleted=deleted,
         key=key,
         columns=columns,
         exclude_columns=exclude_columns,
@@ -170,9 +162,7 @@ def repair_schema(
     schema: NameSpec | None = None,
     exclude_tables: Collection[str] = (),
     table_map: Mapping[str, str] | None = None,
-    source: Literal["A", "B"] | None = None,
-    newest: str | None = None,
-    deleted: str | None = None,
+    source: Literal["A", "B"],
     key: Sequence[str] = (),
     columns: Sequence[str] = (),
     exclude_columns: Sequence[str] = (),
@@ -183,7 +173,7 @@ def repair_schema(
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
 ) -> list[TableRepair]:
-    """Synchronize several tables, or all tables of a schema, in the order that their foreign keys require.
+    """Repair several tables, or all tables of a schema, in the order that their foreign keys require.
 
     Rows that reference each other in a cycle are written in one transaction. A table that cannot be repaired does not
     stop the others. ``repair_schema_async`` takes the same arguments and runs in a worker thread.
@@ -196,8 +186,6 @@ def repair_schema(
         exclude_tables: The tables to leave out.
         table_map: The name in B of each table of A that was renamed. It cannot be combined with ``tables``.
         source: The authoritative database, as for :func:`repair`.
-        newest: The column that holds each row's modification time in every table.
-        deleted: The column that marks deleted rows in every table.
         key: The columns that identify a row. Here and in the next three arguments, ``table.column`` applies to one
             table only.
         columns: The columns to compare and write in addition to the key.
@@ -213,7 +201,7 @@ def repair_schema(
         One result per table. If a table could not be compared or written, its ``error`` says why.
 
     Raises:
-        ValueError: Both or neither of ``source`` and ``newest`` were given, or another argument is invalid.
+        ValueError: An argument is invalid.
         TypeError: A list of names was given as a single string.
         DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
         TablesError: There are no tables, or an excluded or mapped table or column does not exist.
@@ -239,8 +227,6 @@ def repair_schema(
         exclude_tables=exclude_tables,
         table_map=table_map,
         source=source,
-        newest=newest,
-        deleted=deleted,
         key=key,
         columns=columns,
         exclude_columns=exclude_columns,
@@ -280,64 +266,51 @@ class RepairRun:
         schema: NameSpec | None = None,
         exclude_tables: Collection[str] = (),
         table_map: Mapping[str, str] | None = None,
-        source: str | None,
-        newest: str | None,
-        deleted: str | None,
+        source: str,
         where: str | None,
         allow: Collection[str],
         lag_seconds: float,
         **column_options: Any,
     ) -> list[TableRepair]:
         """Perform the repair, with the arguments, results and errors of :func:`repair_schema`."""
-        if (source is None) == (newest is None) or source not in (None, "A", "B"):
-            raise ValueError(
-                f"either source ('A' or 'B') or newest is required, got source={source!r} and newest={newest!r}"
-            )
-        if deleted is not None and newest is None:
-            raise ValueError("deleted requires newest; source deletes every row that the source does not have")
+        if source not in ("A", "B"):
+            raise ValueError(f"source must be 'A' or 'B', got {source!r}")
         if self._apply and self._sql is not None:
             raise ValueError("sql cannot be combined with apply, because it is only for dry runs")
         validate_timing(lag_seconds)
         options = create_column_options(**column_options)
-        source_index = None if source is None else "AB".index(source)
-        policy = Policy(source_index, newest, deleted, where, lag_seconds, is_dry_run=not self._apply)
-        sides = [side for side in (0, 1) if side != policy.source]
+        settings = RepairSettings("AB".index(source), where, lag_seconds, is_dry_run=not self._apply)
         try:
-            with open_databases(urls, allow=allow, writable=sides if self._apply else ()) as connections:
-                for request in plan_tables(
+            with open_databases(urls, allow=allow, writable=settings.target if self._apply else None) as connections:
+                requests = plan_tables(
                     connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
-                ):
-                    if request.options.columns:
-                        columns = [*request.options.columns, *filter(None, (newest, deleted))]
-                        request = replace(request, options=replace(request.options, columns=columns))  # noqa: PLW2901
-                    self._jobs.append(TableJob(request, connections, policy))
+                )
+                self._jobs = [TableJob(request, connections, settings) for request in requests]
                 for job in self._jobs:
                     self._step = f"comparing {job.request.label}"
                     with job.catch_errors():
                         job.open()
                         job.compare()
-                self._check_distinct_targets(sides)
+                self._check_distinct_targets(settings.target)
                 if self._apply:
-                    self._write(sides, fires_triggers=Risk.TRIGGERS in allow)
+                    self._write(fires_triggers=Risk.TRIGGERS in allow)
                 else:
                     self._plan()
-                    for side in sides:
-                        preview(self._jobs, side, self._sql)
+                    preview(self._jobs, self._sql)
                 return [self._build_result(job) for job in self._jobs]
         except BaseException as error:
             self._add_notes(error)
             raise
 
-    def _check_distinct_targets(self, sides: Sequence[int]) -> None:
+    def _check_distinct_targets(self, side: int) -> None:
         """Check that no table is written twice, in which case each source would undo the repair from the other.
 
         Raises:
             TablesError: Two pairs have the same target.
         """
-        for side in sides:
-            counts = Counter(job.pair.selections[side].table.name for job in self._list_active_jobs())
-            if repeated := [name for name, count in counts.items() if count > 1]:
-                raise TablesError(f"{repeated[0]} is named more than once as a table to write; nothing was written")
+        counts = Counter(job.pair.selections[side].table.name for job in self._list_active_jobs())
+        if repeated := [name for name, count in counts.items() if count > 1]:
+            raise TablesError(f"{repeated[0]} is named more than once as a table to write; nothing was written")
 
     def _plan(self) -> None:
         for job in self._list_active_jobs():
@@ -348,13 +321,12 @@ class RepairRun:
     def _list_active_jobs(self) -> list[TableJob]:
         return [job for job in self._jobs if job.error is None]
 
-    def _write(self, sides: Sequence[int], *, fires_triggers: bool) -> None:
+    def _write(self, *, fires_triggers: bool) -> None:
         """Write and compare again, until nothing differs that another round could repair."""
         for round_number in range(_ROUNDS_MAX):
             self._plan()
             self._step = "repairing"
-            for side in sides:
-                Applier(self._jobs, side).apply()
+            Applier(self._jobs).apply()
             has_written = not all(job.is_verified for job in self._list_active_jobs())
             for job in self._list_active_jobs():
                 # A trigger may have written to any table.
@@ -389,7 +361,7 @@ class RepairRun:
             remaining=job.remaining_count + (0 if self._apply else job.counts.total()),
             unrepaired_rows=(),
             writing_seconds=job.writing_seconds,
-            notes=tuple(dict.fromkeys(note for target in job.targets.values() for note in target.notes.values())),
+            notes=tuple(job.target.notes.values()) if job.has_target else (),
             error=None if job.error is None else str(job.error),
             unconfirmed=job.unconfirmed_count,
         )

@@ -40,7 +40,6 @@ Exit status:
 Examples:
   tablediff repair $A $B --table orders --source A           # shows the SQL
   tablediff repair $A $B --table orders --source A --apply   # applies it
-  tablediff repair $A $B --table orders --newest updated_at --apply
   tablediff repair $A $B --source A --apply                  # all tables
 """
 
@@ -51,10 +50,9 @@ Examples:
     "--source",
     type=click.Choice(("A", "B"), case_sensitive=False),
     metavar="A|B",
+    required=True,
     help="Treat this database as authoritative. Rows that exist only in the other one are deleted.",
 )
-@click.option("--newest", metavar="COLUMN", help="Keep the row with the later timestamp in this column.")
-@click.option("--deleted", metavar="COLUMN", help="Column that marks deleted rows. Requires --newest.")
 @selection_options
 @click.option("--apply", is_flag=True, help="Write the changes. The default is a dry run that previews the SQL.")
 @click.option(
@@ -64,17 +62,12 @@ Examples:
 )
 @output_option
 def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, output: str, **options: Any) -> int:
-    """Synchronize tables between two databases, in the order that their foreign keys require.
+    """Make tables equal to their copies in the --source database, which is never written.
 
-    Use --source or --newest to choose how conflicts are resolved. A row is written only if it has not changed since it
-    was compared, and it is read back and verified before it is committed.
+    Tables are written in the order that their foreign keys require. A row is written only if it has not changed since
+    it was compared, and it is read back and verified before it is committed.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
     check_table_options(options["tables"], options["schema"], options["table_map"])
-    source, newest = options["source"], options["newest"]
-    if (source is None) == (newest is None):
-        raise click.UsageError("Specify exactly one of --source A, --source B and --newest COLUMN.")
-    if options["deleted"] is not None and newest is None:
-        raise click.UsageError("--deleted requires --newest; --source deletes every row that the source does not have.")
     if apply and sql is not None:
         raise click.UsageError("--sql cannot be combined with --apply, because it is only for dry runs.")
     if output == "json" and str(sql) == "-":

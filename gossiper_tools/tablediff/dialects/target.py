@@ -61,8 +61,6 @@ class WriteRequest:
     selection: Selection
     source: Database
     source_selection: Selection
-    is_copy: bool
-    """Whether the source is authoritative. Otherwise, rows are copied in both directions."""
     is_dry_run: bool
 
 

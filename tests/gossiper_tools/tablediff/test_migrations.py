@@ -210,13 +210,6 @@ def test_column_that_is_added_during_a_repair_is_noticed(
         repair(a, b, table="t", **APPLY)
 
 
-def test_newer_timestamp_is_not_copied_without_the_other_columns(new_database: NewDatabase) -> None:
-    schema = "create table t (id text primary key, v text, w text, at text)"
-    a, b = (new_database("sqlite", schema, f"insert into t values ('k', {n}, {n}, '202{n}-01-01')") for n in (1, 0))
-    result = repair(a, b, table="t", newest="at", columns=["v"], apply=True, lag_seconds=0)
-    assert (result.updated, "partial-rows" in result.unrepaired_rows[0].reason) == (0, True)
-
-
 def test_referenced_value_that_moves_to_another_row_is_noted(new_database: NewDatabase) -> None:
     schema = ("create table t (id integer primary key, email text unique not null)", "create table c (t references t)")
     a = new_database("sqlite", *schema, "insert into t values (1, 'x'), (2, 'y')")

@@ -26,9 +26,7 @@ UUID = "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"
 
 
 def apply_repair(a: str, b: str, **options: Any) -> TableRepair:
-    defaults: dict[str, Any] = {"table": "t", "apply": True, "lag_seconds": 0} | (
-        {} if "newest" in options else {"source": "A"}
-    )
+    defaults: dict[str, Any] = {"table": "t", "apply": True, "lag_seconds": 0, "source": "A"}
     return repair(a, b, **defaults | options)
 
 
@@ -165,9 +163,9 @@ def test_text_without_a_unicode_form_is_not_taken_for_question_marks(new_databas
     [(P, "unique deferrable initially deferred"), (S, "unique on conflict replace"), (S, "unique on conflict ignore")],
 )
 def test_unique_constraint_holds_however_it_is_declared(new_database: NewDatabase, kind: str, constraint: str) -> None:
-    table = f"create table t (id text primary key, email text {constraint}, at timestamp, gone bool)"
-    a, b = (new_database(kind, table, f"insert into t values ('{key}', 'x', '2026-01-01', false)") for key in "ab")
-    assert apply_repair(a, b, newest="at", deleted="gone").remaining == 2
+    table = f"create table t (id text primary key, email text {constraint})"
+    a, b = (new_database(kind, table, f"insert into t values ('{key}', 'x')") for key in "ab")
+    assert apply_repair(a, b, where="id = 'a'").remaining == 1
     assert [run_sql(url, "select id from t") for url in (a, b)] == [[("a",)], [("b",)]]
 
 

@@ -17,32 +17,19 @@ def test_sequence_never_generates_a_written_value_and_moves_no_further(
     future = list(range(position, limit + (1 if step > 0 else -1), step))
     collisions = [value for value in future if value in values]
     state = SequenceState(position, step, limit, position, is_used=True)
-    assert plan_advance(state, values, source_start=None, is_copy=True) == (
-        collisions[-1] if collisions else None,
-        None,
-    )
+    assert plan_advance(state, values, source_start=None) == (collisions[-1] if collisions else None, None)
 
 
-@pytest.mark.parametrize(
-    ("is_used", "is_copy", "expected"), [(True, True, None), (False, False, None), (False, True, GAP_STEPS_MAX + 2)]
-)
-def test_only_an_unused_sequence_of_a_copy_skips_a_large_gap(
-    *, is_used: bool, is_copy: bool, expected: int | None
-) -> None:
+@pytest.mark.parametrize(("is_used", "expected"), [(True, None), (False, GAP_STEPS_MAX + 2)])
+def test_only_an_unused_sequence_skips_a_large_gap(*, is_used: bool, expected: int | None) -> None:
     state = SequenceState(1, 1, 2**31, 1, is_used)
-    assert plan_advance(state, [GAP_STEPS_MAX + 2], source_start=None, is_copy=is_copy)[0] == expected
+    assert plan_advance(state, [GAP_STEPS_MAX + 2], source_start=None)[0] == expected
 
 
-def test_sequence_stops_before_the_first_large_gap() -> None:
-    values = [100_001, 200_001, 300_002]
-    assert plan_advance(SequenceState(1, 1, 2**31, 1, is_used=False), values, source_start=None, is_copy=True) == (
-        200_001,
-        300_002,
-    )
-    assert plan_advance(SequenceState(1, 1, 2**31, 1, is_used=True), values, source_start=None, is_copy=False) == (
-        200_001,
-        300_002,
-    )
+@pytest.mark.parametrize("is_used", [False, True])
+def test_sequence_stops_before_the_first_large_gap(*, is_used: bool) -> None:
+    state = SequenceState(1, 1, 2**31, 1, is_used)
+    assert plan_advance(state, [100_001, 200_001, 300_002], source_start=None) == (200_001, 300_002)
 
 
 @pytest.mark.parametrize(
@@ -53,4 +40,4 @@ def test_range_of_the_other_site_begins_where_its_sequence_starts(
     start: int, position: int, source_start: int, expected: tuple[int, int | None]
 ) -> None:
     state = SequenceState(start, 1, 9, position, is_used=True)
-    assert plan_advance(state, range(12), source_start=source_start, is_copy=True) == expected
+    assert plan_advance(state, range(12), source_start=source_start) == expected

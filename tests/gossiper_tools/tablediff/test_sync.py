@@ -8,8 +8,6 @@ import random
 import subprocess
 import sys
 import threading
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from operator import itemgetter
@@ -38,8 +36,7 @@ KINDS = ("postgresql", "mariadb", "sqlite")
 
 def apply_repair(a: str, b: str, table: str = "t", **options: Any) -> TableRepair:
     """Apply a repair, with the first database as the source unless the options choose otherwise."""
-    if "newest" not in options:
-        options.setdefault("source", "A")
+    options.setdefault("source", "A")
     return repair(a, b, table=table, apply=True, lag_seconds=0, **options)
 
 
@@ -256,51 +253,6 @@ def test_keys_that_differ_only_in_case_are_one_row(new_database: NewDatabase, ki
     assert run_sql(b, "select * from child") == [("ann",)]
 
 
-SOFT_DELETE_COLUMNS = [("boolean", "'f'", "'t'"), ("text", "'N'", "'Y'"), ("datetime", "null", "'2026-05-01 10:00:00'")]
-
-
-@pytest.mark.parametrize(("type_", "live", "dead"), SOFT_DELETE_COLUMNS)
-def test_latest_row_wins_on_both_sides(new_database: NewDatabase, type_: str, live: str, dead: str) -> None:
-    schema = f"create table t (id integer primary key, name text, gone {type_}, updated_at datetime)"
-    early, late = "'2026-01-01 10:00:00'", "'2026-01-01T10:00:00.5+00:00'"
-    rows = ", ".join(f"({number}, 'old', {live}, {early})" for number in range(1, 5))
-    a, b = (new_database("sqlite", schema, f"insert into t values {rows}") for _ in range(2))
-    run_sql(a, f"update t set gone = {dead}, updated_at = {late} where id = 1")
-    run_sql(b, f"update t set name = 'b', updated_at = {late} where id = 2", "update t set name = 'c' where id = 3")
-    run_sql(b, f"insert into t values (5, 'new', {live}, {early})")
-    result = apply_repair(a, b, newest="updated_at")
-    assert [(row.key, "--deleted" in row.reason) for row in result.unrepaired_rows] == [
-        ({"id": "3"}, False),
-        ({"id": "5"}, True),
-    ]
-    result = apply_repair(a, b, newest="updated_at", deleted="gone")
-    assert [(row.key, "same timestamp" in row.reason) for row in result.unrepaired_rows] == [({"id": "3"}, True)]
-    for url in (a, b):
-        expected = f"values (1, 'old', {dead}), (2, 'b', {live}), (4, 'old', {live}), (5, 'new', {live})"
-        assert run_sql(url, "select id, name, gone from t where id <> 3 order by id") == run_sql(url, expected)
-
-
-def test_conflicting_inserts_with_the_same_generated_key_are_both_kept(new_database: NewDatabase) -> None:
-    schema = "create table t (id integer primary key, what text, updated_at datetime)"
-    a, b = (new_database("sqlite", schema, "insert into t values (1, 'old', '2026-01-01')") for _ in range(2))
-    run_sql(a, "insert into t (what, updated_at) values ('piano for ann', '2026-01-02')")
-    run_sql(b, "insert into t (what, updated_at) values ('violin for bob', '2026-01-03'), ('drum', '2026-01-03')")
-    for _ in range(2):
-        result = apply_repair(a, b, newest="updated_at", deleted="updated_at")
-        assert [(row.key, "different new rows" in row.reason) for row in result.unrepaired_rows] == [
-            ({"id": "2"}, True),
-            ({"id": "3"}, True),
-        ]
-    assert run_sql(a, "select what from t") == [("old",), ("piano for ann",)]
-
-
-def test_counter_is_rejected_as_a_timestamp(new_database: NewDatabase) -> None:
-    schema = "create table t (id integer primary key, version integer)"
-    a, b = (new_database("sqlite", schema, f"insert into t values (1, {version}), (2, 1)") for version in (1, 7))
-    with pytest.raises(TableRejectedError, match="invalid timestamp"):
-        apply_repair(a, b, newest="version")
-
-
 def test_repair_copies_exact_values_and_leaves_the_schema_unchanged(new_database: NewDatabase) -> None:
     schema = (
         "create table t (book blob, tag, v, primary key (book, tag)) without rowid",
@@ -363,38 +315,6 @@ def test_locked_rows_are_skipped(new_database: NewDatabase, kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_concurrent_application_writes_are_not_lost(new_database: NewDatabase) -> None:
-    rows = 200
-    schema = "create table t (id integer primary key, n integer, updated_at timestamptz)"
-    fill = f"insert into t select i, 0, '2026-01-01' from generate_series(1, {rows + 1}) i"
-    a, b = urls = [new_database("postgresql", schema, fill) for _ in range(2)]
-    stopped = threading.Event()
-    counts = Counter[int]()
-
-    def increment_rows(side: int) -> None:
-        """Increment column `n` of random rows in one database. The two writers never update the same row."""
-        rng = random.Random(side)
-        with psycopg.connect(urls[side], autocommit=True) as connection:
-            while not stopped.is_set():
-                row = rng.randrange(side + 1, rows + 1, 2)
-                connection.execute("update t set n = n + 1, updated_at = clock_timestamp() where id = %s", (row,))
-                counts[row] += 1
-
-    with ThreadPoolExecutor(2) as threads:
-        writers = [threads.submit(increment_rows, side) for side in range(2)]
-        try:
-            for _ in range(3):
-                apply_repair(a, b, newest="updated_at")
-        finally:
-            stopped.set()
-        for writer in writers:
-            writer.result()
-    assert apply_repair(a, b, newest="updated_at").completed
-    for url in urls:
-        assert dict(run_sql(url, "select id, n from t where n > 0")) == dict(counts)
-
-
-@pytest.mark.slow
 def test_repair_converges_after_being_killed_twice(new_database: NewDatabase) -> None:
     schema = "create table t (id integer primary key, n integer)"
     fill = "insert into t select i, {} from generate_series(1, 15000) i"
@@ -445,8 +365,6 @@ def test_repair_command_reports_its_changes(new_database: NewDatabase, capsys: p
     command = ["repair", a, b, "--table", "t", "--lag", "0"]
     assert main(command) == 2
     assert "--source" in capsys.readouterr().err
-    assert main([*command, "--source", "A", "--deleted", "n"]) == 2
-    assert "--newest" in capsys.readouterr().err
     assert main([*command, "--source", "A"]) == 3
     output = capsys.readouterr()
     assert (

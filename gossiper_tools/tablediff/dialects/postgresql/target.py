@@ -278,7 +278,7 @@ class _PostgresqlTarget(Target):
                 position - state.next_value
             ) * step >= 0:
                 state = replace(state, next_value=position + step, is_used=True)
-            position, obstacle = plan_advance(state, values, source_start=source_start, is_copy=self.request.is_copy)
+            position, obstacle = plan_advance(state, values, source_start=source_start)
             if obstacle is not None:
                 self.notes.setdefault(
                     f"gap {name}",
