@@ -235,7 +235,7 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
                 repair = [*base_command, "repair", *urls, "--table=orders", "--lag=0", "--source=A", "--apply"]
                 command_result, repair_metrics = await databases.measure([*repair, "--output=json"])
                 report = json.loads(command_result.output)
-                if (report["updated"], report["left"]) != (differing_count, 0):
+                if (report["updated"], report["remaining"]) != (differing_count, 0):
                     raise RuntimeError(
                         f"expected {differing_count} repaired rows, but tablediff reported: {command_result.output}"
                     )

@@ -62,7 +62,7 @@ API_PAGES: Final = {
         "Virtual time": "run RunVirtual VirtualClock VirtualRunner VirtualEventLoop",
     },
     "gossiper_tools.tablediff": {
-        "Functions": "compare repair repair_schema compare_async repair_async repair_schema_async",
+        "Functions": "compare repair repair_schema",
         "Results": "Comparison RowDifference TableRepair UnrepairedRow",
     },
     "antientropy": {

@@ -1,21 +1,14 @@
 """Compares and repairs SQL tables across PostgreSQL, MySQL, MariaDB and SQLite databases.
 
-:func:`compare` finds the rows that differ while transferring only a few kilobytes, and :func:`repair` makes the tables
-equal. :func:`repair_schema` repairs many tables in foreign-key order. Each has an ``_async`` version for asyncio.
+:func:`compare` finds the rows that differ while transferring only a few kilobytes, and :func:`repair` makes a table
+equal to its source. :func:`repair_schema` repairs many tables in foreign-key order.
 """
 
 from __future__ import annotations
 
-from gossiper_tools.tablediff.api import Comparison, RowDifference, compare, compare_async
+from gossiper_tools.tablediff.api import Comparison, RowDifference, compare
 from gossiper_tools.tablediff.errors import DatabaseError, TableRejectedError, TablesError
-from gossiper_tools.tablediff.sync import (
-    TableRepair,
-    UnrepairedRow,
-    repair,
-    repair_async,
-    repair_schema,
-    repair_schema_async,
-)
+from gossiper_tools.tablediff.sync import TableRepair, UnrepairedRow, repair, repair_schema
 
 __all__ = [
     "Comparison",
@@ -26,9 +19,6 @@ __all__ = [
     "TablesError",
     "UnrepairedRow",
     "compare",
-    "compare_async",
     "repair",
-    "repair_async",
     "repair_schema",
-    "repair_schema_async",
 ]

@@ -8,7 +8,7 @@ from typing import Final
 
 from gossiper_tools.tablediff.catalog import NameSpec, TableRequest, create_column_options, plan_tables
 from gossiper_tools.tablediff.comparison import TablePair
-from gossiper_tools.tablediff.connections import DatabasePair, make_async, open_databases
+from gossiper_tools.tablediff.connections import DatabasePair, open_databases
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.schema import Field
 from gossiper_tools.tablediff.values import Row, Value, find_differing_fields, format_value
@@ -124,8 +124,6 @@ def compare(
     Each database hashes its own rows. Differences are located with per-segment digests and an invertible Bloom lookup
     table (Goodrich and Mitzenmacher, 2011), so the traffic depends on the number of differing rows.
 
-    ``compare_async`` takes the same arguments and runs in a worker thread. Cancelling it aborts the running queries.
-
     Args:
         url_a: The URL of the first database: ``postgresql://user@host/db``, ``mysql://user@host/db`` or
             ``sqlite:///file.db``.
@@ -176,10 +174,6 @@ def compare(
             connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
         )
         return replace(result, rows=tuple(rows))
-
-
-compare_async = make_async(compare)
-"""The coroutine version of :func:`compare`. It takes the same arguments, and runs in a worker thread."""
 
 
 def _fetch_row_differences(pair: TablePair, keys: U64) -> Iterator[RowDifference]:

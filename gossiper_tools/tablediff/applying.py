@@ -80,7 +80,6 @@ class Applier:
         self._keep_retryable_rows()
 
     def _write(self, batches: Sequence[Batch], *, is_joint: bool) -> None:
-        self._job_by_target[batches[0].target].pair.connections.raise_if_cancelled()
         for (target, key), rejection in self._writer.write(batches, is_joint=is_joint).items():
             rejections = self._job_by_target[target].rejections
             if rejection is not UNRESOLVED or key not in rejections:  # An earlier reason is more specific.

@@ -2,31 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from functools import wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Final, TypeVar
 
 from gossiper_tools.tablediff.dialects import open_database
 from gossiper_tools.tablediff.dialects.base import Database
-from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, Risk, TablesError
+from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, Risk
 from gossiper_tools.tablediff.schema import Table
-from peerkit.tasks import shield_quietly
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 #: The interval between checks for sessions that are waiting on our locks. It limits how long an ALTER TABLE waits for
 #: a scan, which matters because all other queries queue up behind the ALTER TABLE.
 LOCK_CHECK_INTERVAL_SECONDS: Final = 1.0
 #: The interval at which a cancellation is repeated, because it has no effect if it arrives between two queries.
-_CANCEL_INTERVAL_SECONDS: Final = 0.1
-_open_pairs: ContextVar[list[DatabasePair] | None] = ContextVar("open_pairs", default=None)
-"""The databases opened by the current async call, tracked so that their queries can be cancelled."""
+CANCEL_INTERVAL_SECONDS: Final = 0.1
 
 
 class DatabasePair:
@@ -41,7 +34,7 @@ class DatabasePair:
 
         A failure, an interrupt, or a session that waits to alter one of ``tables`` cancels the running queries.
         """
-        self.raise_if_cancelled()
+        self._raise_if_cancelled()
         with ThreadPoolExecutor(len(operations), "tables") as pool:
             futures = [pool.submit(operation) for operation in operations]
             try:
@@ -54,8 +47,8 @@ class DatabasePair:
             finally:
                 while not all(future.done() for future in futures):
                     self._cancel_queries()
-                    wait(futures, _CANCEL_INTERVAL_SECONDS)
-        self.raise_if_cancelled()
+                    wait(futures, CANCEL_INTERVAL_SECONDS)
+        self._raise_if_cancelled()
         for future in done:  # Raise the original failure, not the cancellation that it caused.
             future.result()
         return [future.result() for future in futures]
@@ -75,7 +68,7 @@ class DatabasePair:
         self._cancel_event.set()
         self._cancel_queries()
 
-    def raise_if_cancelled(self) -> None:
+    def _raise_if_cancelled(self) -> None:
         """Raise :class:`ConnectionLostError` if :meth:`cancel` has been called."""
         if self._cancel_event.is_set():
             raise ConnectionLostError("the operation was cancelled")
@@ -114,39 +107,8 @@ def open_databases(
         open_database(urls[1], writable=writable == 1, allowed_risks=risks) as second,
     ):
         pair = DatabasePair((first, second))
-        if (pairs := _open_pairs.get()) is not None:
-            pairs.append(pair)
         try:
             yield pair
         except KeyboardInterrupt:
             pair.cancel()  # A server does not notice a closed connection until its query has finished.
             raise
-        finally:
-            if pairs is not None:
-                pairs.remove(pair)
-
-
-def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Return an async version of ``function`` that runs it in a thread. Cancelling it aborts the running queries."""
-
-    @wraps(function)
-    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        pairs: list[DatabasePair] = []
-        token = _open_pairs.set(pairs)
-        task = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
-        _open_pairs.reset(token)
-        try:
-            return await shield_quietly(task)
-        except asyncio.CancelledError as cancellation:
-            while not task.done():
-                for pair in tuple(pairs):
-                    await asyncio.to_thread(pair.cancel)
-                await asyncio.wait([task], timeout=_CANCEL_INTERVAL_SECONDS)
-            try:
-                task.result()
-            except TablesError as error:
-                for note in getattr(error, "__notes__", ()):  # They say what a repair has written.
-                    cancellation.add_note(note)
-            raise
-
-    return wrapper

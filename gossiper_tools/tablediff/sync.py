@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, TextIO
 from gossiper_tools.tablediff.api import DEFAULT_LAG_SECONDS, validate_timing
 from gossiper_tools.tablediff.applying import Applier
 from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
-from gossiper_tools.tablediff.connections import make_async, open_databases
+from gossiper_tools.tablediff.connections import open_databases
 from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Risk, TablesError
 from gossiper_tools.tablediff.jobs import RepairSettings, TableJob
@@ -96,8 +96,6 @@ def repair(
     A row is written only if it has not changed since it was compared, and it is read back and verified before it is
     committed. The tables are then compared again, and rows that changed in the meantime are repaired too.
 
-    ``repair_async`` takes the same arguments and runs in a worker thread. Cancelling it stops the repair.
-
     Args:
         url_a: The URL of database A: ``postgresql://user@host/db``, ``mysql://user@host/db`` or ``sqlite:///file.db``.
         url_b: The URL of database B.
@@ -176,7 +174,7 @@ def repair_schema(
     """Repair several tables, or all tables of a schema, in the order that their foreign keys require.
 
     Rows that reference each other in a cycle are written in one transaction. A table that cannot be repaired does not
-    stop the others. ``repair_schema_async`` takes the same arguments and runs in a worker thread.
+    stop the others.
 
     Args:
         url_a: The URL of database A.
@@ -235,12 +233,6 @@ def repair_schema(
         allow=allow,
         lag_seconds=lag_seconds,
     )
-
-
-repair_async = make_async(repair)
-"""The coroutine version of :func:`repair`. It takes the same arguments, and runs in a worker thread."""
-repair_schema_async = make_async(repair_schema)
-"""The coroutine version of :func:`repair_schema`. It takes the same arguments, and runs in a worker thread."""
 
 
 class RepairRun:

@@ -26,8 +26,6 @@ _SQL_PREVIEW_LINES: Final = 15
 _SQL_PREVIEW_WIDTH: Final = 500
 #: The permissions of a new script, which contains the values of rows.
 _SQL_FILE_MODE: Final = 0o600
-#: The JSON keys that differ from the corresponding attribute names of :class:`TableRepair`.
-_JSON_KEY_BY_FIELD: Final = {"remaining": "left", "unrepaired_rows": "rows_left"}
 _EPILOG: Final = """\b
 Exit status:
   0    all rows are now equal
@@ -112,7 +110,7 @@ def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
 def _print_results(results: Sequence[TableRepair], output: str, *, applied: bool) -> None:
     for result in results:
         if output == "json":
-            content = {_JSON_KEY_BY_FIELD.get(name, name): value for name, value in asdict(result).items()}
+            content = asdict(result)
             if result.error:  # A misplaced URL is taken for a table name.
                 content |= {"table": redact_arguments(result.table), "error": redact_arguments(result.error)}
             click.echo(format_json_line(content | {"completed": result.completed}))

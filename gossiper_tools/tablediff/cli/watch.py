@@ -21,7 +21,7 @@ from gossiper_tools.tablediff.cli.options import parse_name, selection_options, 
 from gossiper_tools.tablediff.cli.output import EXIT_DIFFERENT, EXIT_PARTIAL, format_summary, summarize_as_dict
 from gossiper_tools.tablediff.cli.process import get_termination_signals, redact_arguments
 from gossiper_tools.tablediff.cli.webhook import Webhook
-from gossiper_tools.tablediff.connections import make_async, open_databases
+from gossiper_tools.tablediff.connections import CANCEL_INTERVAL_SECONDS, DatabasePair, open_databases
 from gossiper_tools.tablediff.errors import TablesError
 from gossiper_tools.tablediff.urls import validate_url
 from gossiper_tools.tablediff.values import escape_controls
@@ -29,6 +29,7 @@ from peerkit.cli import EXIT_FAILURE, output_option, print_result
 from peerkit.host_names import check_host_patterns
 from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
+from peerkit.tasks import shield_quietly
 
 if TYPE_CHECKING:
     from peerkit.http import WebListener
@@ -152,7 +153,7 @@ def watch_tables(
         spec = tables[index]
         table = redact_arguments(spec if isinstance(spec, str) else spec[0])  # It may be a misplaced URL.
         try:
-            result = await make_async(_compare_one_table)((url_a, url_b), tables, index, **options)
+            result = await _compare_one_table((url_a, url_b), tables, index, **options)
         except TablesError as error:
             reason = redact_arguments(str(error))
             status, line, content = EXIT_FAILURE, f"{table}: {reason}", {"table": table, "error": reason}
@@ -185,7 +186,7 @@ def watch_tables(
     return asyncio.run(_run_until_signal(watch()))
 
 
-def _compare_one_table(
+async def _compare_one_table(
     urls: tuple[str, str],
     tables: Sequence[NameSpec],
     index: int,
@@ -196,12 +197,37 @@ def _compare_one_table(
     throttle: float,
     **column_options: Any,
 ) -> Comparison:
-    """Compare one of ``tables`` over new connections. The others determine which column options apply to it."""
-    with open_databases(urls, allow=allow) as connections:
-        request = plan_tables(connections, create_column_options(**column_options), tables)[index]
-        return compare_table(connections, request, where=where, rows_max=0, lag_seconds=lag_seconds, throttle=throttle)[
-            0
-        ]
+    """Compare one of ``tables`` over new connections. The others determine which column options apply to it.
+
+    Returns:
+        The counts of the comparison, without its rows.
+
+    Raises:
+        asyncio.CancelledError: The task was cancelled. The running queries have been aborted.
+    """
+    open_pairs: list[DatabasePair] = []
+
+    def compare() -> Comparison:
+        with open_databases(urls, allow=allow) as connections:
+            open_pairs.append(connections)
+            try:
+                request = plan_tables(connections, create_column_options(**column_options), tables)[index]
+                result, _ = compare_table(
+                    connections, request, where=where, rows_max=0, lag_seconds=lag_seconds, throttle=throttle
+                )
+                return result
+            finally:
+                open_pairs.clear()
+
+    task = asyncio.ensure_future(asyncio.to_thread(compare))
+    try:
+        return await shield_quietly(task)
+    except asyncio.CancelledError:
+        while not task.done():
+            for connections in tuple(open_pairs):
+                await asyncio.to_thread(connections.cancel)
+            await asyncio.wait([task], timeout=CANCEL_INTERVAL_SECONDS)
+        raise
 
 
 async def _run_until_signal(coroutine: Coroutine[Any, Any, int]) -> int:
@@ -272,12 +298,10 @@ def _serve_metrics(
         The listener.
 
     Raises:
-        click.ClickException: prometheus-client is not installed, or the address cannot be bound.
+        click.ClickException: The address cannot be bound.
     """
-    try:
-        from prometheus_client import CollectorRegistry  # noqa: PLC0415 - Optional dependency.
-    except ImportError:
-        raise click.ClickException("--metrics requires prometheus-client: pip install prometheus-client") from None
+    from prometheus_client import CollectorRegistry  # noqa: PLC0415 - Only --metrics needs it.
+
     from peerkit.http import RequestGuard, WebListener, serve_metrics  # noqa: PLC0415 - Imports gRPC, which is slow.
     from peerkit.rpc.channels import ListenError  # noqa: PLC0415
 

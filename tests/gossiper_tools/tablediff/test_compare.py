@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import threading
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
-from gossiper_tools.tablediff import DatabaseError, TableRejectedError, compare, compare_async, comparison, repair
+from gossiper_tools.tablediff import DatabaseError, TableRejectedError, compare, comparison, repair
 from gossiper_tools.tablediff.catalog import TableRequest
 from gossiper_tools.tablediff.connections import DatabasePair, open_databases
 from gossiper_tools.tablediff.dialects import open_database
@@ -336,32 +335,6 @@ def test_hot_standby_and_select_privilege_are_sufficient(postgresql: SqlServer) 
         result = compare(urls[0], urls[1], table="t", lag_seconds=1)
         assert result.equal
         assert result.second_count == 1000
-
-
-@pytest.mark.slow
-async def test_long_scan_does_not_block_ddl(new_database: NewDatabase) -> None:
-    url = new_database("postgresql", *NUMBERS_TABLE)
-    task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))
-    count_sleeping_queries = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
-    while await asyncio.to_thread(lambda: run_sql(url, count_sleeping_queries)[0][0]) < 2:
-        await asyncio.sleep(0.01)
-    await asyncio.to_thread(run_sql, url, "set lock_timeout = '40s'", "alter table t add more int")
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-
-
-@pytest.mark.slow
-async def test_cancelling_a_comparison_cancels_its_queries(new_database: NewDatabase) -> None:
-    url = new_database("postgresql", *NUMBERS_TABLE)
-    task = asyncio.create_task(compare_async(url, url, table="t", where="(select true from pg_sleep(60))"))
-    count_sleeping_queries = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
-    while not await asyncio.to_thread(lambda: run_sql(url, count_sleeping_queries)[0][0]):
-        await asyncio.sleep(0.01)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    assert run_sql(url, count_sleeping_queries) == [(0,)]
 
 
 Rows = dict[tuple[int, str], tuple[str | None, Decimal | None, bytes | None]]

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import random
 import subprocess
 import sys
-import threading
 from contextlib import closing
 from functools import partial
 from operator import itemgetter
@@ -22,7 +20,7 @@ from hypothesis import strategies as st
 from sql_servers import NewDatabase, SqlServer, new_sqlite, run_sql
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
-from gossiper_tools.tablediff import TableRejectedError, TableRepair, compare, jobs, repair, repair_async
+from gossiper_tools.tablediff import TableRejectedError, TableRepair, compare, jobs, repair
 from gossiper_tools.tablediff.cli.main import main
 from gossiper_tools.tablediff.cli.repair import format_summary
 from gossiper_tools.tablediff.connections import DatabasePair
@@ -394,34 +392,6 @@ def test_long_sql_preview_is_truncated(
     assert f"... and {hidden:,} more lines" in output.err
     assert main([*command, "--sql", "-"]) == 3
     assert capsys.readouterr().out.count("insert or abort into") == 2000
-
-
-async def test_cancelled_repair_stops_writing(new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    schema = "create table t (id integer primary key)"
-    fill = (
-        "insert into t with recursive c(i) as (select 1 union all select i + 1 from c where i < 12000) select i from c"
-    )
-    a, b = new_database("sqlite", schema, fill), new_database("sqlite", schema)
-    write, cancel, write_started, cancelled = Writer.write, DatabasePair.cancel, threading.Event(), threading.Event()
-
-    def write_slowly(self: Writer, *args: Any, **options: Any) -> Rejections:
-        write_started.set()
-        assert cancelled.wait(60)
-        return write(self, *args, **options)
-
-    def cancel_and_signal(self: DatabasePair) -> None:
-        cancel(self)
-        cancelled.set()
-
-    monkeypatch.setattr(Writer, "write", write_slowly)
-    monkeypatch.setattr(DatabasePair, "cancel", cancel_and_signal)
-    task = asyncio.create_task(repair_async(a, b, table="t", source="A", apply=True, lag_seconds=0))
-    assert await asyncio.to_thread(write_started.wait, 60)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    # The cancellation either interrupts the first batch or arrives between two of its statements.
-    assert run_sql(b, "select count(*) from t") in ([(0,)], [(ROWS_PER_BATCH,)])
 
 
 TYPES = {

@@ -66,7 +66,7 @@ def test_watch_exits_when_tables_drift(new_database: NewDatabase, capsys: pytest
     assert (report["table"], report["equal"], report["only_a"]) == ("orders", False, 1)
     assert main(["repair", url, other, "--table", "orders", "--source", "A", "--lag", "0", "--output", "json"]) == 3
     preview = json.loads(capsys.readouterr().out)
-    assert (preview["inserted"], preview["left"]) == (1, 1)
+    assert (preview["inserted"], preview["remaining"]) == (1, 1)
     assert main(["watch", url, "sqlite:///none.db", "--table", "orders"]) == 1
     assert "file none.db" in capsys.readouterr().out
     assert main(["watch", url, other, "--table", "orders", "--every", "0s"]) == 2
