@@ -133,13 +133,13 @@ class TableJob:
         self._connections.refresh()  # An open snapshot would block other sessions, including our own SQLite writer.
 
     def open(self) -> None:
-        """Read the schema, and check the key."""
+        """Read the schema of both tables."""
         self._filtered_pair = self.request.open(self._connections, self._settings.where)
         self.pair: TablePair = self._filtered_pair.without_filter()
-        self.pair.check_keys()
 
     def compare(self) -> None:
         """Compare the tables, and forget the rejections of the rows that have changed since the last comparison."""
+        self.pair.check_keys()  # Without a unique index, another session can add a duplicate between two comparisons.
         # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
         difference, unsettled = self.pair.settle(self._filtered_pair.find_difference(), self._settings.lag_seconds)
         if len(difference.keys) or self.counts.total():

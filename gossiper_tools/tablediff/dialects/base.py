@@ -6,8 +6,10 @@ Comparison queries return only counts, digests and keys. Column values are fetch
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from functools import cached_property
 from typing import Any, Final, Self
+from weakref import WeakSet
 
 import numpy as np
 
@@ -212,8 +214,26 @@ class Database(ABC):
         """Return a function that converts a result of :meth:`render_value` to a database-independent value."""
 
     @abstractmethod
+    def generate_rows(self, query: str, parameters: Sequence[Any]) -> Generator[Sequence[Any]]:
+        """Yield the rows of :meth:`stream`. The connection is busy until the generator finishes or is closed."""
+
     def stream(self, query: str, parameters: Sequence[Any] = ()) -> Iterator[Sequence[Any]]:
-        """Yield the rows of a query that selects :meth:`render_value` expressions, without buffering them."""
+        """Return the rows of a query that selects :meth:`render_value` expressions, without buffering them."""
+        rows = self.generate_rows(query, parameters)
+        self._streams.add(rows)
+        return rows
+
+    def close_streams(self) -> None:
+        """Close the streams that were not read to their end. Call this before a rollback.
+
+        The traceback of a reader's error keeps its stream alive. In PostgreSQL, a rollback would wait for it forever.
+        """
+        for rows in list(self._streams):
+            rows.close()
+
+    @cached_property
+    def _streams(self) -> WeakSet[Generator[Sequence[Any]]]:
+        return WeakSet()
 
     @abstractmethod
     def read_rows(

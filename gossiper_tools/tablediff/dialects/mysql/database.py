@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -287,7 +287,7 @@ class Mysql(Server):
             )
         return data
 
-    def stream(self, query: str, parameters: Sequence[Any] = ()) -> Iterator[Sequence[Any]]:
+    def generate_rows(self, query: str, parameters: Sequence[Any]) -> Generator[Sequence[Any]]:
         """Yield the rows of a query without buffering them. Text is not decoded, because it may be invalid."""
         del parameters  # bind() has inlined them.
         with self._open_cursor(pymysql.cursors.SSCursor) as cursor:
@@ -305,6 +305,7 @@ class Mysql(Server):
 
     def refresh(self) -> None:
         """Roll back the current transaction."""
+        self.close_streams()
         if self._is_in_transaction:
             self.execute("rollback and no chain no release")
             self._is_in_transaction = False

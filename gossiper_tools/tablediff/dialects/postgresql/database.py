@@ -8,7 +8,7 @@ their owner could define (compare CVE-2018-1058).
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -221,7 +221,7 @@ class Postgresql(Server):
         with self._open_cursor() as cursor:
             return cursor.execute(statement.encode(), parameters).rowcount
 
-    def stream(self, query: str, parameters: Sequence[Any] = ()) -> Iterator[Sequence[Any]]:
+    def generate_rows(self, query: str, parameters: Sequence[Any]) -> Generator[Sequence[Any]]:
         """Yield the rows of a query without buffering them."""
         with self._open_cursor() as cursor:
             yield from cursor.stream(query.encode(), parameters, binary=True)
@@ -233,6 +233,7 @@ class Postgresql(Server):
 
     def refresh(self) -> None:
         """Roll back the current transaction."""
+        self.close_streams()
         with self._translate_errors():
             self._connection.rollback()
 

@@ -10,7 +10,7 @@ import marshal
 import sqlite3
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -95,12 +95,8 @@ class Sqlite(Database):
         with self._translate_errors():
             if not self._connection.in_transaction:
                 self._connection.execute("begin")
-            cursor = self._connection.cursor()
-            try:
+            with closing(self._connection.cursor()) as cursor:
                 yield cursor
-            finally:
-                with suppress(sqlite3.ProgrammingError):  # An abandoned generator can outlive the connection.
-                    cursor.close()
 
     def execute(self, query: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """Execute a query, whose placeholders are question marks, and return its rows."""
@@ -128,7 +124,7 @@ class Sqlite(Database):
             self._connection.set_authorizer(None)
         return writes
 
-    def stream(self, query: str, parameters: Sequence[Any] = ()) -> Iterator[Sequence[Any]]:
+    def generate_rows(self, query: str, parameters: Sequence[Any]) -> Generator[Sequence[Any]]:
         """Yield the rows of a query without buffering them."""
         with self._open_cursor() as cursor:
             yield from cursor.execute(query, parameters)
@@ -146,6 +142,7 @@ class Sqlite(Database):
 
     def refresh(self) -> None:
         """Roll back the current transaction."""
+        self.close_streams()
         with self._translate_errors():
             self._connection.rollback()
 
@@ -169,6 +166,7 @@ class Sqlite(Database):
 
     def close(self) -> None:
         """Close the file."""
+        self.close_streams()
         self._connection.close()
 
     def list_tables(self, schema: str | None) -> list[TableName]:
