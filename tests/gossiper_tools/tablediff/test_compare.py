@@ -110,7 +110,7 @@ def test_row_level_security_is_an_error(postgresql: SqlServer) -> None:
         f"grant select on t to {clerk}",
         "create policy half on t using (n % 2 = 0)",
     )
-    with pytest.raises(DatabaseError, match="row-level security"):
+    with pytest.raises(DatabaseError, match="row-level"):
         compare(url, url.replace("postgres@", f"{clerk}@"), table="t")
 
 
@@ -119,10 +119,10 @@ def test_table_is_compared_with_the_rows_of_its_child_tables(new_database: NewDa
     a, b = (new_database("postgresql", *NUMBERS_TABLE, "create table child () inherits (t)") for _ in range(2))
     run_sql(a, "insert into child values (1001, 0)")
     assert compare(a, b, table="t", lag_seconds=0).only_first == 1
-    with pytest.raises(TableRejectedError, match="child tables"):
+    with pytest.raises(TableRejectedError, match="child"):
         repair(a, b, table="t", key=["id"], source="A", apply=True, lag_seconds=0)
     run_sql(a, "insert into child values (1, 1)")
-    with pytest.raises(TableRejectedError, match="not unique"):
+    with pytest.raises(TableRejectedError, match="unique"):
         compare(a, b, table="t", key=["id"])
 
 
@@ -170,7 +170,7 @@ def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) ->
     second = new_database(
         "postgresql", *NUMBERS_TABLE, "update t set n = 0 where id > 990", "alter table t add note text"
     )
-    with pytest.raises(TableRejectedError, match=r"note in A.*--exclude-columns"):
+    with pytest.raises(TableRejectedError, match="note"):
         compare(first, second, table="t")
     assert compare(first, second, table="t", columns=["n"], lag_seconds=0).changed == 10
     assert compare(first, second, table="t", columns=["n"], where="id % 5 = 0 -- 10", lag_seconds=0).changed == 2

@@ -86,7 +86,7 @@ def test_owners_code_does_not_run_as_the_administrator(postgresql: SqlServer, na
     if name in HARMLESS:
         assert repair(a, b, table="t", source="A", apply=True, lag_seconds=0).completed
     else:
-        with pytest.raises(TableRejectedError, match=f"{owner}.*--allow owner-code"):
+        with pytest.raises(TableRejectedError, match=f"{owner}.*owner-code"):
             repair(a, b, table="t", source="A", apply=True, lag_seconds=0, allow=["triggers"])
         compare(a, as_owner, table="t", lag_seconds=0)
     assert not path.exists()

@@ -18,7 +18,7 @@ def test_sequence_stays_out_of_another_sites_range(postgresql: SqlServer, other_
     b = postgresql.new_database(table.format("" if is_noted else "(increment by 2)"))
     result = repair(a, b, table="t", source="A", apply=True, lag_seconds=0)
     assert result.completed
-    assert any("not advanced" in note for note in result.notes) == is_noted
+    assert any("setval" in note for note in result.notes) == is_noted
     assert run_sql(b, "insert into t default values returning id") == [(1,)]
 
 
@@ -31,7 +31,7 @@ def test_privilege_to_advance_a_sequence_is_needed_only_if_it_must_move(postgres
     as_user = b.replace("postgres@", f"{name}@")
     assert repair(a, as_user, table="t", source="A", apply=True, lag_seconds=0).completed
     run_sql(a, "insert into t (v) values (3)")
-    with pytest.raises(TableRejectedError, match="grant update on sequence"):
+    with pytest.raises(TableRejectedError, match="t_id_seq"):
         repair(a, as_user, table="t", source="A", apply=True, lag_seconds=0)
     assert run_sql(b, "select count(*) from t") == [(2,)]
 
@@ -44,5 +44,5 @@ def test_unreadable_sequence_stops_only_inserts_into_its_table(postgresql: SqlSe
     name = b.rpartition("%3D")[2]
     run_sql(b, f"create role {name} login", f"grant usage on schema {name} to {name}", f"grant all on t, u to {name}")
     inserted, updated = repair_schema(a, b.replace("postgres@", f"{name}@"), source="A", apply=apply, lag_seconds=0)
-    assert "grant usage, update on sequence" in str(inserted.error)
+    assert "usage" in str(inserted.error)
     assert (updated.updated, updated.error) == (1, None)

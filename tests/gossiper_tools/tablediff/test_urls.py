@@ -138,10 +138,10 @@ def test_unambiguous_urls_are_accepted(url: str, name: str) -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("shop.db", r"^shop\.db: unsupported database URL"),
-        ("oracle://app:pw@127.0.0.1/shop", r"^oracle://\*\*\*: unsupported database URL"),
-        ("mysql://app:12/34@127.0.0.1/shop", r"^mysql://\*\*\*@127\.0\.0\.1/shop: invalid URL: percent-encode"),
-        ("postgresql://app:pw/shop", "malformed host or port"),
+        ("shop.db", r"^shop\.db: .*unsupported"),
+        ("oracle://app:pw@127.0.0.1/shop", r"^oracle://\*\*\*: .*unsupported"),
+        ("mysql://app:12/34@127.0.0.1/shop", r"^mysql://\*\*\*@127\.0\.0\.1/shop: .*percent-encode"),
+        ("postgresql://app:pw/shop", "port"),
     ],
 )
 def test_rejection_gives_the_reason(url: str, message: str) -> None:

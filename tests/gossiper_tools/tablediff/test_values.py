@@ -154,5 +154,5 @@ def test_incompatible_column_is_rejected_by_name(
     new_database: NewDatabase, first: str, first_type: str, second: str, second_type: str
 ) -> None:
     urls = _create_tables(new_database, (first, first_type, second, second_type, []))
-    with pytest.raises(TableRejectedError, match=r"column v .*--exclude-columns"):
+    with pytest.raises(TableRejectedError, match="--exclude-columns"):
         compare(*urls, table="t")

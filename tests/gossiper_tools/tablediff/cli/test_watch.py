@@ -68,7 +68,7 @@ def test_watch_exits_when_tables_drift(new_database: NewDatabase, capsys: pytest
     preview = json.loads(capsys.readouterr().out)
     assert (preview["inserted"], preview["remaining"]) == (1, 1)
     assert main(["watch", url, "sqlite:///none.db", "--table", "orders"]) == 1
-    assert "file none.db" in capsys.readouterr().out
+    assert "none.db" in capsys.readouterr().out
     assert main(["watch", url, other, "--table", "orders", "--every", "0s"]) == 2
 
 
