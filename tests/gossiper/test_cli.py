@@ -308,7 +308,7 @@ async def spawn_member(*arguments: str, stdout: int = asyncio.subprocess.PIPE) -
             await process.communicate()
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
@@ -334,7 +334,7 @@ async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_pat
         assert files.load().generation == other["generation"]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_killed_process_is_convicted_and_paused_process_recovers() -> None:
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
@@ -358,7 +358,7 @@ async def test_killed_process_is_convicted_and_paused_process_recovers() -> None
         assert re.match(r"\S+ \S+ WARNING gossiper\S+: .*paused", stderr)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
@@ -380,7 +380,7 @@ async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> Non
         assert "was removed" in stderr.splitlines()[-1]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     settings = tmp_path / "node.toml"
     settings.write_text("shutdown_grace_seconds = 600\nrpc_timeout_seconds = 600\nphi_threshold = 1000\n")
@@ -407,7 +407,7 @@ async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
     assert f"cannot listen on {busy_address}" in stderr
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["gone", "hangs"])
 async def test_member_exits_when_its_stdout_reader_is_closed_or_blocked(reader: str) -> None:
     read_fd, write = os.pipe()

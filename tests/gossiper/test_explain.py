@@ -129,6 +129,7 @@ def cut_link_to_observer(cluster: Cluster) -> None:
     cluster.run(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inject", "reason", "pattern", "is_removable"),
     [

@@ -36,6 +36,8 @@ from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server, open_channel
 from peerkit.rpc.safe_parse import get_request_parser
 
+pytestmark = pytest.mark.slow
+
 INPUT_COUNT: Final = int(os.environ.get("FUZZ_INPUTS", "3000"))
 #: The number of concurrent calls.
 CONCURRENCY: Final = 50

@@ -231,6 +231,7 @@ async def closing_async(resource: Any) -> AsyncIterator[Any]:
         await resource.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", CALLERS)
 async def test_no_request_reaches_a_server_that_is_not_a_node_of_the_cluster(world: World, caller: str) -> None:
     for directory in (

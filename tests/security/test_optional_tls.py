@@ -31,6 +31,8 @@ from peerkit.rpc.channels import listen, new_server, stop_server
 from peerkit.tls import migration
 from peerkit.tls.credentials import Tls
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_SECONDS = 30.0
 #: Every method of every admin service, so that a new one is covered automatically.
 ADMIN_METHODS = [

@@ -38,6 +38,8 @@ from peerkit.tls.identity import OPERATOR
 from peerkit.tls.revocation import sign_list, verify_list
 from peerkit.tls.signatures import SignatureError, get_certificate
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory
 

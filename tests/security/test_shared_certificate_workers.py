@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 #: The gossipers are created before the fork and started after it, as with ``gunicorn --preload``.
 PROGRAM = """
 import multiprocessing, sys, time

@@ -74,6 +74,7 @@ def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
     assert not uncovered
 
 
+@pytest.mark.slow
 def test_sharded_cluster_with_tls_keeps_writes_and_deletions_through_handoffs() -> None:
     counts = assert_no_violation(Options(seed=2, sharded=True, tls=True, seconds=SHARDED_SECONDS))
     assert {"writes accepted", "deletes accepted", "rows dropped"} <= counts.keys()
@@ -84,6 +85,7 @@ def test_every_fault_has_a_rate() -> None:
     assert SHARDED_FAULTS.keys() == SHARDED_RATES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [[], ["--store"], ["--sharded"]], ids=["gossip", "store", "sharded"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""

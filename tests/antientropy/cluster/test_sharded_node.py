@@ -65,6 +65,7 @@ async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: S
     await cluster.settle()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -128,6 +129,7 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
     assert [cluster.stores[number].row_count for number in (1, 2, 3)] == [0, 0, 0]
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -224,6 +226,7 @@ async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) ->
         await cluster[3].get(KEYS[0])
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: ShardedCluster) -> None:
     with patch.object(WatermarkStore, "read_with_pending_purge", lambda *_: Watermarks()):
@@ -232,6 +235,7 @@ async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: Shard
     assert cluster[1].read_replicas(KEYS[0]).count(cluster.endpoint(3)) == 0
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_rows(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -254,6 +258,7 @@ async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_row
             await cluster[3].get(key)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_replication_factor_changes_with_a_rolling_restart(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -276,6 +281,7 @@ async def test_decommission_keeps_enough_nodes(cluster: ShardedCluster) -> None:
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_can_be_cancelled_and_resumes_after_a_crash(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -418,6 +424,7 @@ async def split_evenly(cluster: ShardedCluster) -> None:
     await asyncio.sleep(60)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_half_of_a_cluster_does_not_change_its_members(cluster: ShardedCluster) -> None:
     await split_evenly(cluster)
@@ -429,6 +436,7 @@ async def test_half_of_a_cluster_does_not_change_its_members(cluster: ShardedClu
         await cluster[1].cleanup()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_cleanup_waits_for_a_live_node_that_is_not_in_the_roster_yet(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
@@ -441,6 +449,7 @@ async def test_cleanup_waits_for_a_live_node_that_is_not_in_the_roster_yet(clust
     assert await cleanup == len(KEYS) - cluster[1].store.row_count > 0
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_split_after_forced_removals_on_both_sides_is_reported(cluster: ShardedCluster) -> None:
     await split_evenly(cluster)

@@ -524,6 +524,7 @@ def test_requests_that_exceed_a_limit_are_rejected(request_: LocateRequest) -> N
         LocateRequest.decode(request_.encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["missing locally", "missing remotely", "older locally", "older remotely"])
 def test_one_row_is_usually_found_with_one_request(kind: str) -> None:
     """One differing row usually takes one request. An update is two items, so it sometimes takes more."""

@@ -59,6 +59,7 @@ def run_random_histories(rules: Rules, *, seeds: range, mode: PurgeMode = PurgeM
     return event_counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [PurgeMode.REPAIR, PurgeMode.TIME])
 def test_random_histories_are_safe_and_cover_the_important_events(mode: PurgeMode) -> None:
     event_counts = run_random_histories(Rules(), seeds=range(80), mode=mode)

@@ -60,6 +60,7 @@ async def check_deletes_are_purged(ring: TokenRing) -> None:
 # --- ranges that move ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_previous_replicas", [False, True])
 @pytest.mark.parametrize("tokens_per_node", [1, 8])
 async def test_node_that_takes_over_after_a_purge_is_filled_although_clients_have_written_to_it(
@@ -95,6 +96,7 @@ async def test_takeover_survives_an_incomplete_repair_and_a_restart(has_purged: 
         assert ring.audit() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("node_count", "joining", "leaving"), [(6, 1, 0), (3, 3, 3), (3, 3, 0), (5, 0, 2)])
 async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joining: int, leaving: int) -> None:
     async with token_ring(node_count, 4) as ring:
@@ -117,6 +119,7 @@ async def test_rows_are_stranded_without_the_recipe() -> None:
         assert ring.audit().keys() == {"missing", "misplaced"}
 
 
+@pytest.mark.slow
 async def test_previous_replica_that_is_down_is_kept_until_it_has_handed_over_its_rows() -> None:
     async with token_ring(3, 4) as ring:
         ring.write(make_keys(0, 300))
@@ -146,6 +149,7 @@ async def test_dead_replica_blocks_purging_until_an_operator_removes_it() -> Non
         await check_deletes_are_purged(ring)
 
 
+@pytest.mark.slow
 async def test_range_that_returns_after_it_was_dropped_resurrects_nothing() -> None:
     async with token_ring(3, 4) as ring:
         await write_delete_and_purge(ring)
@@ -159,6 +163,7 @@ async def test_range_that_returns_after_it_was_dropped_resurrects_nothing() -> N
         assert ring.audit() == {}
 
 
+@pytest.mark.slow
 async def test_rows_that_were_not_dropped_are_logged_and_dropping_them_unblocks_purging(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

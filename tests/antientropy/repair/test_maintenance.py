@@ -215,6 +215,7 @@ def test_failed_purge_is_logged_and_retried(
     assert all("rows" in message for message in caplog.messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replicas", "alive", "seconds", "new_epochs"),
     [

@@ -49,6 +49,7 @@ def scrub_all(replica: Replica) -> list[BucketScrubReport]:
     return [report for report in reports if report.rows_damaged or report.has_drifted]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -154,6 +155,7 @@ async def test_scrub_continues_after_store_errors(caplog: pytest.LogCaptureFixtu
 # --- background scrubbing ---
 
 
+@pytest.mark.slow
 async def test_service_scrubs_in_background_and_repair_restores_corrupt_rows(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path / "a", durable=False) as original, LmdbRowStore(tmp_path / "b", durable=False) as other:
         for store in (original, other):
@@ -198,6 +200,7 @@ async def test_corrupt_rows_found_during_repair_do_not_block_other_rows(tmp_path
             )
 
 
+@pytest.mark.slow
 async def test_one_replica_starts_new_epoch_after_full_scrub_and_others_follow() -> None:
     stores = [MemoryRowStore() for _ in range(3)]
     for store in stores:

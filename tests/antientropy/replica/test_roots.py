@@ -35,6 +35,7 @@ def split_ring(firsts: Sequence[int]) -> list[TokenRange]:
     return [TokenRange(first, end - 1) for first, end in pairwise(sorted({0, *firsts, TOKEN_MAX + 1}))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_roots_match_the_oracle(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_roots, "BOUNDARIES_MAX", 20)

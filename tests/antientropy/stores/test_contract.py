@@ -66,7 +66,7 @@ class TestStore(StoreContract):
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_failure_shows_the_compared_values(tmp_path: Path) -> None:
     (tmp_path / "test_broken.py").write_text(BROKEN_STORE_TESTS)
     result = subprocess.run(

@@ -12,6 +12,8 @@ from repair_cluster import collect_updates, diverge, make_rows, memory_cluster, 
 
 from antientropy import MemoryRowStore, RepairConfig, RepairState, RepairUpdate, Row, StoreError, StoreFullError
 
+pytestmark = pytest.mark.slow
+
 EPOCH_SECONDS = 1_799_999_000
 CONFIG = RepairConfig(
     purge_interval_seconds=0.05,

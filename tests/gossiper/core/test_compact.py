@@ -6,6 +6,7 @@ import copy
 from dataclasses import dataclass, replace
 from random import Random
 
+import pytest
 from compact_pairs import (
     NOW,
     WALL,
@@ -127,6 +128,7 @@ def make_random_pair(rng: Random, size: int) -> tuple[GossipEngine, GossipEngine
     return nodes
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(12), deadline=None)
 @given(rng=st.randoms(use_true_random=False), size=st.integers(0, 90))
 def test_compact_and_plain_digests_give_same_result(rng: Random, size: int) -> None:

@@ -137,6 +137,7 @@ def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipient", ["victim", "peer", "all"])
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_forged_state_of_live_member_is_corrected_within_seconds(

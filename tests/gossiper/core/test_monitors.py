@@ -90,6 +90,7 @@ def test_member_that_takes_no_calls_is_convicted_and_learns_it() -> None:
     assert cluster.get_liveness(B) == {"alive"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_members_that_fail_with_their_monitors_are_convicted(seed: int) -> None:
     cluster = make_monitored_cluster(24)
@@ -161,6 +162,7 @@ def test_quickly_restarted_process_is_never_marked_down(seconds: float) -> None:
         assert cluster.get_event_names(observer, C)[-2:] == ["EndpointRestarted", "EndpointAlive"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut_links", "refused_links"])
 @pytest.mark.parametrize("directions", [[1], [-1], [1, -1]], ids=["outgoing", "incoming", "both"])
 @pytest.mark.parametrize("size", [3, 12])

@@ -363,6 +363,7 @@ def count_in_flight_max(node: EngineDriver, kind: type[Request]) -> int:
     return max(sum(end - DEADLINE_SECONDS + 1e-6 < time <= end for time in times) for end in times)
 
 
+@pytest.mark.slow
 def test_probes_and_requests_in_flight_are_bounded_when_all_peers_fail() -> None:
     node = MonitorDriver(120)
     node.silent.update(node.peers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+import pytest
 from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -45,6 +46,7 @@ def test_owners_are_spread_over_racks_and_at_most_one_moves(members: list[str], 
         assert set(owners) - set(after.find_owners(key, count)) <= {lost_member}
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(20), deadline=None)
 @given(endpoints, st.data())
 def test_only_keys_of_lost_member_move_to_next_owner(members: list[str], data: st.DataObject) -> None:

@@ -26,6 +26,7 @@ def count_nodes_with_value(cluster: Cluster, key: str, value: str) -> int:
     return sum(cluster.get_view(observer)[C][2].get(key) == value for observer in cluster.engines)
 
 
+@pytest.mark.slow
 def test_update_reaches_all_nodes_without_gossip_round() -> None:
     cluster = make_converged_cluster(40)
     changes: list[Publish | StatusChangeRequested] = [Publish({"a": str(n)}, n) for n in range(3)]

@@ -79,6 +79,7 @@ def test_member_whose_calls_queue_up_for_ten_seconds_is_not_convicted_when_its_s
     run(scenario())
 
 
+@pytest.mark.slow
 def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late() -> None:
     async def scenario() -> None:
         async with MemoryCluster(data_dir=None) as cluster:

@@ -228,6 +228,7 @@ with g:
 """
 
 
+@pytest.mark.slow
 def test_member_can_start_after_a_fork_but_cannot_be_inherited_while_running() -> None:
     result = subprocess.run(
         [sys.executable, "-c", FORK_PROGRAM], capture_output=True, text=True, timeout=60, check=False

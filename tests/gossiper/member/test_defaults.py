@@ -62,6 +62,7 @@ def test_config_keeps_its_own_copy_of_collections() -> None:
     assert (config.metadata, config.seeds) == ({"role": "web"}, ("127.0.0.1:7000",))
 
 
+@pytest.mark.slow
 async def test_clusters_share_their_ports_with_each_other_and_with_foreign_services() -> None:
     name = uuid.uuid4().hex
     ports = choose_port_range(name)
@@ -83,6 +84,7 @@ async def test_clusters_share_their_ports_with_each_other_and_with_foreign_servi
                 await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent_ports", [(), (7000, 7002, 7050), tuple(range(7048, 7064))])
 def test_workers_that_start_together_form_one_cluster_with_few_calls(
     silent_ports: tuple[int, ...], monkeypatch: pytest.MonkeyPatch

@@ -15,7 +15,7 @@ from gossiper import GossipConfig, Gossiper
 from peerkit.forks import FORK_VARIABLE
 from peerkit.tls.ca import create_ca, issue_certificate
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.slow
 
 PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning"]  # Python 3.12 warns about every fork with threads.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != FORK_VARIABLE}

@@ -169,6 +169,7 @@ def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> 
         assert len(cluster.engines[name].state.saved_peers) == 0
 
 
+@pytest.mark.slow
 def test_many_saved_peers_are_split_across_replies() -> None:
     saved = [make_saved_peer(f"10.1.{n >> 8}.{n & 255}:7000") for n in range(2000)]
     cluster = Cluster(0)

@@ -195,6 +195,7 @@ async def test_reply_to_earlier_generation_is_ignored(cluster: Members) -> None:
 # -- address reuse ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["long cut", "clock behind"])
 @cluster_of(1)
 async def test_new_node_can_reuse_former_address_of_member(cluster: Members, scenario: str) -> None:

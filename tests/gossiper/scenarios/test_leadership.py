@@ -173,6 +173,7 @@ async def test_leader_that_gets_no_replies_is_replaced(cluster: Members, *, send
     await assert_cut_off_leader_is_replaced(cluster, sends=sends, receives=receives)
 
 
+@pytest.mark.slow
 @cluster_of(5, metadata=WORKERS, min_members=3, failure_detection="heartbeats")
 async def test_leader_that_reaches_its_majority_through_one_peer_stays(cluster: Members) -> None:
     """Without monitors, only the randomly chosen peers of a round reply, and those can all be unreachable."""

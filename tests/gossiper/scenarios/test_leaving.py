@@ -221,6 +221,7 @@ async def test_member_removed_while_hung_rejoins(cluster: Members, departure: st
 # -- members that stay dead -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @cluster_of(3, forget_seconds=150.0)
 async def test_replaced_pods_are_forgotten(cluster: Members) -> None:
     """The member list stays bounded as pods are replaced at new addresses, and a dead pod is forgotten only once."""

@@ -12,6 +12,8 @@ from members import Members, cluster_of, delay_by
 from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
 from gossiper.testing import Crossing, Fault, FaultKind
 
+pytestmark = pytest.mark.slow
+
 DROP = Fault(FaultKind.DROP)
 
 

@@ -192,6 +192,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
             assert a.metrics.value("gossiper_refused_entries_total", reason="not_allowed") == (not is_known)
 
 
+@pytest.mark.slow
 async def test_new_certificates_are_used_without_a_restart(authority: Authority) -> None:
     """Running members adopt new certificates, including during a CA rotation (trust both, reissue, drop the old CA)."""
     trusted = authority.directory / "ca.crt"

@@ -113,6 +113,7 @@ def make_ack(reply: CompactAnswer) -> GossipDigestAck:
     return GossipDigestAck(SENDER, AS_OF_MS, no_digests, no_digests, (), 3, reply)
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(50), deadline=None)
 @given(digests_with_replies())
 def test_compact_messages_round_trip(case: tuple[CompactDigests, CompactAnswer]) -> None:
@@ -147,6 +148,7 @@ def mutations(draw: st.DrawFn, data: bytes) -> bytes:
     return bytes(mutated)
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.data())
 def test_mutated_bytes_are_valid_or_rejected(data: st.DataObject) -> None:

@@ -82,6 +82,7 @@ def run_and_compare_with_plain(one: GossipEngine, other: GossipEngine, now: Now,
 # -- clock skew and extreme values -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("years", [-40, -3, -1 / 365, -1e-4, 1e-4, 1 / 365, 3, 200])
 @pytest.mark.parametrize("skewed_side", ["sender", "receiver"])
 def test_clock_skew_of_years_does_not_change_the_result(years: float, skewed_side: str) -> None:
@@ -241,6 +242,7 @@ def hostile_digests(draw: st.DrawFn, honest: CompactDigests) -> CompactDigests:
 _PAIR = make_pair(12)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_hostile_columns_of_a_syn_change_nothing_but_heartbeats(data: st.DataObject) -> None:
@@ -268,6 +270,7 @@ def hostile_replies(draw: st.DrawFn, request_digests: CompactDigests) -> Compact
     return CompactAnswer(symbols, escapes, index, versions, behind, draw(st.booleans()))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_hostile_replies_change_nothing_but_heartbeats(data: st.DataObject) -> None:
@@ -342,6 +345,7 @@ def test_overflowing_version_rejects_the_message(offset: int) -> None:
     assert snapshot(other) == before
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_mutated_syn_is_rejected_or_changes_only_heartbeats(data: st.DataObject) -> None:

@@ -19,6 +19,7 @@ from gossiper_tools.kvstore.limits import CHECKPOINT_INTERVAL_SECONDS
 from tests.simulation.store import StoreHandle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["rows", ""], ids=["rows", "data directory"])
 def test_restored_snapshot_of_a_running_node_is_detected_as_outdated(part: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -41,6 +42,7 @@ def test_restored_snapshot_of_a_running_node_is_detected_as_outdated(part: str) 
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_temporary_clock_jump_does_not_hide_an_outdated_backup() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -79,6 +81,7 @@ def test_clean_shutdown_writes_a_final_checkpoint() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_node_bootstraps_if_replace_is_given_on_a_later_start() -> None:
     """A node bootstraps even if --replace is passed only on its second start, after its clock has been set back."""
 
@@ -165,6 +168,7 @@ def test_start_that_fails_on_a_full_disk_does_not_trigger_a_bootstrap(monkeypatc
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_node_that_leaves_during_bootstrap_bootstraps_again_when_it_rejoins() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -188,6 +192,7 @@ def test_node_that_leaves_during_bootstrap_bootstraps_again_when_it_rejoins() ->
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_bootstrap_does_not_wait_for_a_removed_node() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)

@@ -14,6 +14,8 @@ from kv_nodes import InProcessNodes, create_client, get_alive_endpoints, wait_un
 from gossiper_tools.kvstore import Consistency, KvStoreNode
 from gossiper_tools.kvstore.errors import BootstrappingError, StartError, StoppingError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterator[InProcessNodes]:

@@ -30,7 +30,7 @@ from gossiper_tools.nodetool.main import main
 if TYPE_CHECKING:
     from tests.conftest import ClusterFactory, NodeFactory, NodeProcess
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.slow
 
 Eventually = Callable[..., None]
 

@@ -59,6 +59,7 @@ async def remove(nodes: SimulatedNodes, operator: int, number: int) -> None:
     await nodes.run(operator, run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["rows", "rows of a peer", "identity", "directory", "directory, same host id"])
 def test_damaged_seed_that_starts_alone_serves_no_reads(damage: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -137,6 +138,7 @@ def test_replacement_waits_for_the_last_holder_across_restarts_and_without_a_tim
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_that_join_together_do_not_vouch_for_each_other() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -183,6 +185,7 @@ def test_wiped_seeds_that_found_a_cluster_see_the_old_rows_as_soon_as_they_meet_
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_removals_do_not_leave_a_majority_that_lacks_a_write() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3, 4, 5)
@@ -234,6 +237,7 @@ def test_backup_from_just_before_a_crash_is_recognized(part: str) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_purged", [False, True])
 def test_removed_node_that_kept_running_serves_no_old_rows_when_it_rejoins(is_purged: bool) -> None:
     async def repair(nodes: SimulatedNodes) -> None:
@@ -459,6 +463,7 @@ def test_node_cannot_leave_until_the_writes_of_a_removed_one_are_copied() -> Non
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss", ["rows", "rows, while moving", "directory", "directory, same host id", "directory, same host id, alone"]
 )
@@ -504,6 +509,7 @@ async def purge_a_tombstone(nodes: SimulatedNodes) -> None:
     assert not nodes[1].store.tombstone_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 5])
 def test_wiped_nodes_recover_from_the_only_complete_one_after_a_purge(count: int) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -520,6 +526,7 @@ def test_wiped_nodes_recover_from_the_only_complete_one_after_a_purge(count: int
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_peer_wiped", [False, True])
 def test_backup_from_before_a_purge_is_rejected_with_complete_advice(is_peer_wiped: bool) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -551,6 +558,7 @@ def test_backup_from_before_a_purge_is_rejected_with_complete_advice(is_peer_wip
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_empty", [False, True])
 def test_purge_is_remembered_after_every_node_has_been_refilled(is_empty: bool) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:

@@ -32,6 +32,8 @@ from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.credentials import Tls
 from peerkit.tls.orders import Order, sign_order
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from tests.conftest import NodeFactory, NodeProcess
 

@@ -512,7 +512,7 @@ async def run_on_terminal(arguments: list[str], *, stdout_on_terminal: bool, **v
     return process.returncode or 0, (out or b"").decode(), terminal_output.decode().replace("\r\n", "\n")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_progress_bar_is_shown_only_on_a_terminal() -> None:
     async with serve_node(FakeRepairService()) as port:
         status, out, terminal_output = await run_on_terminal(build_command(port, "repair"), stdout_on_terminal=False)

@@ -89,6 +89,7 @@ def make_stores(missing: int, value: bytes = b"value") -> list[MemoryRowStore]:
     return stores
 
 
+@pytest.mark.slow
 async def test_differences_are_previewed_repaired_and_recorded() -> None:
     async with start_operator(*make_stores(40)) as operator:
         assert (await operator.run("repair", "--validate", "--exit-code")).status == 3
@@ -121,6 +122,7 @@ async def test_differences_are_previewed_repaired_and_recorded() -> None:
     assert range_summary["repaired_time"] is not None
 
 
+@pytest.mark.slow
 async def test_dead_replica_makes_the_repair_partial_unless_forced() -> None:
     async with start_operator(*make_stores(5)) as operator:
         cluster = operator.cluster
@@ -146,6 +148,7 @@ MANY_ROWS = 4000
 SLOW_RATE = "40KiB"
 
 
+@pytest.mark.slow
 async def test_cancelled_repair_leaves_no_sessions() -> None:
     async with start_operator(*make_stores(MANY_ROWS, b"v" * 1000)) as operator:
         await operator.run("repair_admin", "throttle", "--bytes-per-second", SLOW_RATE)

@@ -181,6 +181,7 @@ async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster)
     assert node.store.row_count == row_count - dropped_count == len(KEYS) - other.store.row_count
 
 
+@pytest.mark.slow
 async def test_decommission_hands_off_first_and_reports_success_although_the_node_stops(cluster: Cluster) -> None:
     node, other = await cluster.start(2, 1)
     async with grpc.aio.insecure_channel(str(node.admin_address)) as channel:
@@ -204,7 +205,7 @@ async def test_decommission_hands_off_first_and_reports_success_although_the_nod
     (await cluster.run(other, "decommission", "--force")).assert_error(1, "last node")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be_cancelled(cluster: Cluster) -> None:
     node, _, dead = await cluster.start(3, 1)
     endpoint = dead.gossiper.endpoint
@@ -230,6 +231,7 @@ async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be
     await wait_until(lambda: node.status().is_idle and not read_gauge(node, "antientropy_handoff_blocked"))
 
 
+@pytest.mark.slow
 async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recreated(cluster: Cluster) -> None:
     node, dead = await cluster.start(2, 1, forget_seconds=1)
     host_id, endpoint, lost_count = dead.gossiper.host_id, dead.gossiper.endpoint, dead.status().owned
@@ -279,7 +281,7 @@ async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Pa
     assert host_id not in node.roster.members
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_page_shows_partitions_and_follows_a_handoff(chromium: str, cluster: Cluster) -> None:
     (node,) = await cluster.start(1, 1)
     loop = asyncio.get_running_loop()

@@ -90,6 +90,7 @@ def list_repair_tasks() -> list[str]:
     return sorted(name for name in names if "antientropy" in name and name != "antientropy open")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "is_request"), STALL_POINTS)
 async def test_cancel_releases_all_resources(method: str, is_request: bool) -> None:
     async with memory_cluster(*make_stores(3)) as cluster:

@@ -351,6 +351,7 @@ async def test_only_empty_store_gets_initial_watermarks() -> None:
         assert cluster[0].store.apply([Row(KEYS[1], 5, b"older than the store")]) == 0
 
 
+@pytest.mark.slow
 async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

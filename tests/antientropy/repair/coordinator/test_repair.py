@@ -101,6 +101,7 @@ async def test_replicas_converge_and_only_differing_rows_are_streamed(replicas: 
         assert last.rows_to_move == copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("differences", "kind", "bytes_max"),
     [(0, "none", 100), (1, "missing", 360), (1, "updated", 360), (100, "missing", 6_000), (100, "updated", 12_000)],
@@ -265,6 +266,7 @@ def small_row_lists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("antientropy.core.diff.messages.ROWS_LISTED_PER_REPLY_MAX", 100)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_row_lists")
 async def test_large_difference_is_repaired_in_several_passes() -> None:
     stores = make_stores(3, 0)
@@ -305,6 +307,7 @@ async def test_preview_and_pull_are_partial_when_difference_exceeds_limit(
         assert "too many rows" in last.message
 
 
+@pytest.mark.slow
 async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
     stores = make_stores(2, 500)
     stores[0].apply(make_rows(500, version=2))
@@ -358,6 +361,7 @@ async def test_continuous_writes_neither_block_repair_nor_count_as_differences(m
         assert ("normal replication" in join_messages(updates)) is (mode is RepairMode.REPAIR)
 
 
+@pytest.mark.slow
 async def test_repair_loses_no_concurrent_writes(tmp_path: Path) -> None:
     """Writes made during repairs survive, and a final repair brings the latest ones to every replica."""
     stores: list[Store] = [LmdbRowStore(tmp_path / str(number), durable=False) for number in range(3)]
@@ -565,6 +569,7 @@ async def test_invalid_repair_requests_are_rejected() -> None:
 # --- failures ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Validate", "Compare", "Locate", "Fetch", "Push", "Send", "Measure"])
 @pytest.mark.parametrize("kind", [FaultKind.KILL, FaultKind.DROP])
 async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, kind: FaultKind) -> None:
@@ -712,6 +717,7 @@ async def test_ring_change_during_repair_marks_nothing_as_repaired() -> None:
         assert cluster.count_resources() == 0
 
 
+@pytest.mark.slow
 async def test_replica_that_applies_rows_slowly_does_not_time_out() -> None:
     class SlowStore(MemoryRowStore):
         def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:

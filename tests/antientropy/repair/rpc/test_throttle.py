@@ -110,6 +110,7 @@ def test_metrics_count_bytes_and_wait_time() -> None:
     assert metrics.value("antientropy_throttle_wait_seconds_total") == pytest.approx(2.5 - BURST_SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", [0, 1])
 def test_throttled_transfer_does_not_time_out(coordinator: int) -> None:
     """A transfer neither fails nor is rerouted when the throttle delays each chunk by about 30 seconds."""
@@ -160,6 +161,7 @@ async def test_diff_traffic_is_throttled_on_both_sides() -> None:
             assert throttled_bytes > 0.9 * statistics.find_bytes
 
 
+@pytest.mark.slow
 async def test_low_limit_on_participant_does_not_time_out_diff() -> None:
     """The repair completes even if the participant's throttle delays its large Locate responses."""
     stores = [MemoryRowStore(), MemoryRowStore()]
