@@ -271,7 +271,9 @@ class Handoff:
                 await self._drop(min(self._undropped))
 
     async def _drop(self, partition: int) -> None:
-        if self._ring.member.partitions[partition] not in HOLDING_STATES:
+        # No store has rows before the cluster is created. The creation opens all partitions without ``_empty_lock``,
+        # so a slow drop that had started before it would remove the first writes.
+        if self._ring.roster.created_at and self._ring.member.partitions[partition] not in HOLDING_STATES:
             self._rows_dropped += await in_thread(self._executor, self._store.drop_range, PARTITION_RANGES[partition])
         self._undropped.discard(partition)
 

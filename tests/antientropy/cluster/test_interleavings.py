@@ -1,0 +1,266 @@
+"""Tests in which a second actor intervenes in the middle of a handoff, a read, a write or a decommission."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+from interleaving import Gate, interleave
+from repair_peers import make_compare_request
+from sharded_nodes import KEYS, ShardedCluster, in_cluster
+
+from antientropy import (
+    ClusterError,
+    MemoryRowStore,
+    ReadRejectedError,
+    Row,
+    ShardedNode,
+    WriteRejectedError,
+    partition_of,
+)
+from antientropy.cluster.codec import decode_roster, encode_roster
+from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
+from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
+from antientropy.repair.rpc.codec import write_range
+from antientropy.v1 import repair_pb2 as pb
+
+SESSION = 1
+
+
+async def start_pair(cluster: ShardedCluster) -> bytes:
+    """Start two nodes with one replica of each partition, and return a key that only node 2 has."""
+    cluster.replication_factor = 1
+    await cluster.grow_and_fill(2)
+    return next(key for key in KEYS if cluster[2].replicas(key) == (cluster.endpoint(2),))
+
+
+def hold_roster(node: ShardedNode, when: Callable[[Member], bool]) -> Gate:
+    """Return a gate for the writes of the rosters in which the entry of ``node`` satisfies ``when``."""
+
+    def is_selected(name: str, value: bytes) -> bool:
+        return name == ROSTER_KEY and when(decode_roster(pb.Roster.FromString(value)).members[node.gossiper.host_id])
+
+    return Gate(node.store, "write_metadata", is_selected)
+
+
+def hold_final_repair(node: ShardedNode, key: bytes) -> Gate:
+    """Return a gate for the last step of the repair after which ``node`` would release the partition of ``key``."""
+
+    def is_draining(*_: object) -> bool:
+        return node.roster.members[node.gossiper.host_id].partitions[partition_of(key)] == PartitionState.DRAINING
+
+    return Gate(node.repair_service.peer_service.watermarks[node.keyspace], "confirm", is_draining)
+
+
+async def open_session(cluster: ShardedCluster, key: bytes) -> bool:
+    """Request a session on node 2 for the partition of ``key``, in the name of node 1. Return True if it is opened."""
+    request = make_compare_request(EMPTY_ROOT, SESSION, keyspace=cluster[2].keyspace, owner=cluster.endpoint(1))
+    write_range(request, PARTITION_RANGES[partition_of(key)])
+    response = await cluster[2].repair_service.peer_service.unary("Compare", request, cluster.endpoint(1))
+    assert isinstance(response, pb.CompareResponse)
+    return not response.HasField("rejection")
+
+
+# --- releasing a partition ---
+
+
+@in_cluster
+async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    with hold_final_repair(cluster[2], key) as gate:
+        decommission = asyncio.create_task(cluster[2].decommission())
+        await gate.wait_for_call()
+        session = asyncio.create_task(open_session(cluster, key))
+        await asyncio.sleep(0.1)
+    assert await session
+    await asyncio.sleep(5)
+    assert {partition_of(row.key) for row in cluster.stores[2].scan()} == {partition_of(key)}
+    await decommission  # The lease expires.
+    assert await cluster[1].get(key) == cluster.truth[key]
+
+
+@in_cluster
+async def test_no_repair_session_opens_on_a_partition_whose_release_is_being_saved(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    with hold_roster(cluster[2], lambda entry: entry.partitions[partition_of(key)] == PartitionState.NONE) as gate:
+        decommission = asyncio.create_task(cluster[2].decommission())
+        await gate.wait_for_call()
+        assert not await open_session(cluster, key)
+    await decommission
+
+
+@in_cluster
+async def test_partition_is_kept_if_its_owner_loses_its_store_just_after_the_repair(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    with hold_final_repair(cluster[2], key) as gate:
+        decommission = asyncio.create_task(cluster[2].decommission())
+        await gate.wait_for_call()
+        await cluster.kill(1)
+        del cluster.stores[1]
+    await asyncio.sleep(60)
+    assert cluster.stores[2].get(key) == cluster.truth[key]
+    decommission.cancel()
+
+
+@in_cluster
+async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanwhile(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    node = cluster[2]
+    with hold_final_repair(node, key) as gate:
+        decommission = asyncio.create_task(node.decommission())
+        await gate.wait_for_call()
+        entry = node.roster.members[cluster.host_id(2)]
+        later_roster = encode_roster(node.roster.with_member(replace(entry, sequence=entry.sequence + 10)))
+        request = pb.ExchangeRosterRequest(
+            keyspace=node.keyspace, host_id=entry.host_id, caller=cluster.host_id(1), roster=later_roster
+        )
+        await node.repair_service.peer_service.unary("ExchangeRoster", request, cluster.endpoint(1))
+        gate.let_one_pass()
+        await asyncio.sleep(5)
+        assert cluster.stores[2].get(key) == cluster.truth[key], "the rows should be kept until the next repair"
+    await decommission
+
+
+# --- opening a partition ---
+
+
+@in_cluster
+async def test_slow_sweep_at_startup_does_not_drop_the_first_writes_of_a_new_cluster(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 2
+    key = min(KEYS, key=partition_of)
+    store = cluster.stores[1] = MemoryRowStore()
+    with Gate(store, "drop_range", lambda token_range: token_range == PARTITION_RANGES[partition_of(key)]):
+        await cluster.start(1, 2)
+        await cluster[1].wait_ready(timeout_seconds=30)
+        await cluster[1].apply([row := Row(key, int(cluster.now() * 1e6), b"value")])
+    await asyncio.sleep(1)
+    assert await cluster[1].get(key) == row
+
+
+@in_cluster
+async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_meanwhile(
+    cluster: ShardedCluster,
+) -> None:
+    key = await start_pair(cluster)
+    node, partition = cluster[1], partition_of(key)
+    await cluster.kill(2)
+    await asyncio.sleep(30)
+    await node.remove(cluster.host_id(2), force=True)
+    # The cleanup then starts with the partition of the key.
+    await node.recreate_lost_partitions(range(partition))
+    with Gate(node.store, "drop_range", lambda token_range: token_range == PARTITION_RANGES[partition]) as gate:
+        recreation = asyncio.create_task(node.recreate_lost_partitions([partition]))
+        await gate.wait_for_call()
+        cleanup = asyncio.create_task(node.cleanup())
+        await asyncio.sleep(2)
+        gate.let_one_pass()
+        await recreation
+        await cluster.write([key])
+    await cleanup
+    await asyncio.sleep(1)
+    assert await node.get(key) == cluster.truth[key]
+
+
+@in_cluster
+async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster: ShardedCluster) -> None:
+    """A write may arrive, and the node may crash, between any two steps of saving the roster."""
+    key = await start_pair(cluster)
+    store, forbidden_states = cluster.stores[2], []
+    write_metadata = store.write_metadata
+
+    def write_metadata_and_row(name: str, value: bytes) -> None:
+        write_metadata(name, value)
+        saved = decode_roster(pb.Roster.FromString(store.read_metadata(ROSTER_KEY) or b""))
+        state = saved.members[cluster.host_id(2)].partitions[partition_of(key)]
+        if state not in WRITABLE_STATES and store.apply([Row(key, int(cluster.now() * 1e6), b"forbidden")]):
+            forbidden_states.append(state)
+
+    with patch.object(store, "write_metadata", write_metadata_and_row):
+        await cluster[2].decommission()
+        await cluster.kill(2)
+        await cluster.start(2, rejoin=True)
+        await cluster.settle()
+    assert forbidden_states == []
+
+
+# --- reads and writes ---
+
+
+@in_cluster
+async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_rejected(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    is_first = iter([True])
+    with Gate(cluster.stores[2], "read", lambda *_: next(is_first, False)) as gate:
+        read = asyncio.create_task(cluster[2].get(key))
+        await gate.wait_for_call()
+        await cluster[2].decommission()
+    with pytest.raises(ReadRejectedError):
+        await read
+
+
+@in_cluster
+async def test_write_is_not_rejected_because_a_concurrent_one_is(cluster: ShardedCluster) -> None:
+    key = await start_pair(cluster)
+    node, version = cluster[2], int(cluster.now() * 1e6)
+    foreign_key = next(key for key in KEYS if node.replicas(key) == (cluster.endpoint(1),))
+
+    def write_foreign_key() -> None:
+        with pytest.raises(WriteRejectedError):
+            asyncio.run(node.apply([Row(foreign_key, version, b"value")]))
+
+    with interleave(node.store, "apply", write_foreign_key):
+        await node.apply([Row(key, version, b"value")])
+
+
+# --- decommissioning and stopping ---
+
+
+@in_cluster
+async def test_decommission_cannot_be_cancelled_once_the_node_is_leaving_gossip(cluster: ShardedCluster) -> None:
+    await start_pair(cluster)
+    node, cancellations = cluster[2], []
+    leave = node.gossiper.leave
+
+    async def cancel_and_leave() -> object:
+        cancellations.append(asyncio.create_task(node.cancel_decommission()))
+        await asyncio.sleep(1)
+        return await leave()
+
+    with patch.object(node.gossiper, "leave", cancel_and_leave):
+        await node.decommission()
+    with pytest.raises(ClusterError):
+        await cancellations[0]
+
+
+@in_cluster
+async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes_remain(
+    cluster: ShardedCluster,
+) -> None:
+    await start_pair(cluster)
+    await cluster.kill(1)
+    with hold_roster(cluster[2], lambda entry: entry.is_leaving) as gate:
+        decommission = asyncio.create_task(cluster[2].decommission())
+        await gate.wait_for_call()
+        decommission.cancel()
+    await asyncio.sleep(30)
+    assert not cluster[2].roster.members[cluster.host_id(2)].is_leaving
+
+
+@in_cluster
+async def test_stop_waits_for_a_roster_change_although_every_caller_has_given_up(cluster: ShardedCluster) -> None:
+    await start_pair(cluster)
+    node = cluster[2]
+    with pytest.raises(ClusterError):
+        await node.decommission(timeout_seconds=0.5)
+    with hold_roster(node, lambda entry: not entry.is_leaving) as gate:
+        change = asyncio.create_task(node.cancel_decommission())
+        await gate.wait_for_call()
+        change.cancel()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(node.stop(), 30)
+    await node.stop()
+    assert not node.roster.members[cluster.host_id(2)].is_leaving
