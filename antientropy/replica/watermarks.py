@@ -215,7 +215,9 @@ class WatermarkStore:
 
     def take_stale_buckets(self) -> set[int]:
         """Return the buckets that have been found stale since the last call. This method does not block."""
-        buckets, self._stale_buckets = self._stale_buckets, set()
+        # The set must stay the same object, because a worker thread may be about to add to it.
+        buckets = self._stale_buckets.copy()
+        self._stale_buckets -= buckets
         return buckets
 
     def read_with_pending_purge(

@@ -1,0 +1,68 @@
+"""Tests in which a second thread acts while a replica builds its index or changes its watermarks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+import pytest
+from interleaving import interleave
+
+from antientropy import MemoryRowStore, Row, TokenRange
+from antientropy.core.tombstones import Confirmation, Watermarks, overlapping_buckets, uniform_versions
+from antientropy.replica.indexed import Replica
+from antientropy.replica.watermarks import WatermarkStore
+
+FULL = TokenRange.full()
+ROW = Row(b"key", 1, b"value")
+
+
+@pytest.mark.parametrize("rival_opens", [False, True])
+def test_row_that_is_written_just_after_the_first_scan_has_started_is_indexed(rival_opens: bool) -> None:
+    store = MemoryRowStore()
+    replica = Replica(store)
+
+    def write() -> None:
+        if rival_opens:
+            replica.open()
+        store.apply([ROW])
+
+    with interleave(store, "read", write, after=True):
+        replica.open()
+    assert replica.root(FULL).count == 1
+    replica.close()
+
+
+CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
+    "join": lambda watermarks: watermarks.join(2, [FULL], 200),
+    "confirm": lambda watermarks: watermarks.confirm(1, [Confirmation(FULL, 0, uniform_versions(0))], [FULL]),
+    "inherit": lambda watermarks: watermarks.inherit([Watermarks.for_new_store(200)], overlapping_buckets(FULL)),
+    "adopt_purge": lambda watermarks: watermarks.adopt_purge(uniform_versions(200)),
+    "find_stale_buckets": lambda watermarks: watermarks.find_stale_buckets(FULL, uniform_versions(200)),
+    "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_watermark_change_does_not_undo_a_concurrent_one(change: str) -> None:
+    store = MemoryRowStore()
+    watermarks = WatermarkStore(store)
+    watermarks.join(1, [FULL], 100)
+    with interleave(store, "write_metadata", lambda: watermarks.adopt_purge(uniform_versions(900))):
+        CHANGES[change](watermarks)
+    stored = watermarks.read()
+    assert {*stored.fence.tolist(), *stored.repaired.tolist()} == {900}
+
+
+def test_stale_bucket_is_reported_whenever_the_handoff_asks_for_it() -> None:
+    store = MemoryRowStore()
+    store.apply([ROW])
+    watermarks, stale_buckets = WatermarkStore(store), set[int]()
+    previous_profiler = sys.getprofile()
+    # The event loop may run before and after any call that the worker thread makes.
+    sys.setprofile(lambda *_: stale_buckets.update(watermarks.take_stale_buckets()))
+    try:
+        is_stale = watermarks.find_stale_buckets(FULL, uniform_versions(100))
+    finally:
+        sys.setprofile(previous_profiler)
+    assert is_stale.argmax() in stale_buckets | watermarks.take_stale_buckets()
