@@ -24,7 +24,7 @@ from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.client import PeerClient, RetryPolicy
+from antientropy.repair.rpc.client import PeerClient, RetryPolicy, ThrottleFunction
 from antientropy.repair.rpc.transport import METHODS, MethodKind
 from antientropy.replica.indexed import Replica
 from antientropy.stores.memory import MemoryRowStore
@@ -124,7 +124,14 @@ class PeerNetwork:
         self.statistics = RepairStatistics()
         self._session_count = 0
 
-    def add_node(self, rows: Iterable[Row] = (), *, store: MemoryRowStore | None = None, **config: Any) -> Node:
+    def add_node(
+        self,
+        rows: Iterable[Row] = (),
+        *,
+        store: MemoryRowStore | None = None,
+        throttle: ThrottleFunction | None = None,
+        **config: Any,
+    ) -> Node:
         endpoint = f"127.0.0.1:{7000 + len(self.nodes)}"
         if store is None:
             store = MemoryRowStore()
@@ -144,7 +151,7 @@ class PeerNetwork:
             transport=MemoryPeerTransport(self.network, endpoint),
             executor=self.executor,
             random=self.random,
-            throttle=record_size,
+            throttle=throttle or record_size,
             clock=lambda: self.now,
         )
         node = Node(endpoint, store, replica, ring, service, throttled_sizes)

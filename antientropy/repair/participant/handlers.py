@@ -146,11 +146,12 @@ class RowHandlers:
         """Wait for the throttle to admit ``size_bytes`` plus the session's deferred bytes.
 
         Raises:
-            CallError: The session was closed during the wait.
+            CallError: The session was closed, or its lease expired, during the wait.
         """  # noqa: DOC501 - the error factory returns a CallError
         deferred_bytes, session.deferred_bytes = session.deferred_bytes, 0
         await self._registry.throttle(deferred_bytes + size_bytes)
-        if session.is_closed:
+        # A range without a lease may be confirmed or dropped, even before its expired session has been closed.
+        if not self._registry.is_open(session):
             raise make_session_lost_error()
 
     async def send(self, request: pb.SendRequest) -> AsyncGenerator[pb.SendResponse, None]:

@@ -256,6 +256,10 @@ class SessionRegistry:
         """Renew the lease of a session and return the session, or return None if the session is not open."""
         return self.sessions.get(session_id) if self.leases.renew(session_id, _now()) else None
 
+    def is_open(self, session: ParticipantSession) -> bool:
+        """Return whether ``session`` has not been closed and still holds its lease."""
+        return not session.is_closed and self.leases.is_held(session.session_id, _now())
+
     def get(self, session_id: int) -> ParticipantSession:
         """Return an open session after renewing its lease.
 
