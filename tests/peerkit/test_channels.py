@@ -9,9 +9,10 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+import grpc.aio
 import pytest
 
-from peerkit.rpc.channels import ListenError, listen, new_server
+from peerkit.rpc.channels import Channels, ListenError, listen, new_server
 
 Listen = Callable[[str], Awaitable[str]]
 
@@ -97,3 +98,27 @@ async def test_grpc_traceback_about_an_abandoned_call_is_dropped_only_for_our_se
         )
     assert [record.args for record in caplog.records] == [("/shop.Orders/List",)]
     caplog.clear()
+
+
+async def test_replacing_a_channel_disturbs_neither_its_last_call_nor_its_successor() -> None:
+    channels, endpoint, may_fail = Channels(), "127.0.0.1:1", asyncio.Event()
+    states: list[grpc.ChannelConnectivity] = []
+
+    async def fail_late(channel: grpc.aio.Channel, _seconds: float) -> None:
+        await may_fail.wait()
+        states.append(channel.get_state())
+        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+
+    async def get_channel(channel: grpc.aio.Channel, _seconds: float) -> grpc.aio.Channel:
+        return channel
+
+    old_call = asyncio.create_task(channels.call(endpoint, fail_late, 10, forget_on=[grpc.StatusCode.UNAVAILABLE]))
+    await asyncio.sleep(0)
+    channels.forget(endpoint)
+    successor = await channels.call(endpoint, get_channel, 10)
+    may_fail.set()
+    with pytest.raises(grpc.aio.AioRpcError):
+        await old_call
+    assert states != [grpc.ChannelConnectivity.SHUTDOWN]
+    assert await channels.call(endpoint, get_channel, 10) is successor
+    await channels.close()

@@ -37,3 +37,18 @@ def test_clients_that_resubmit_immediately_share_each_batch() -> None:
 
     run(run_clients())
     assert sizes[2:9] == [10] * 7
+
+
+def test_request_that_is_cancelled_during_its_batch_does_not_affect_the_others() -> None:
+    async def serve(requests: list[int]) -> list[int]:
+        await asyncio.sleep(2)
+        return requests
+
+    async def run_clients() -> None:
+        batcher = Batcher(serve, size_of=lambda _: 1, batch_size_max=100, queue_size_max=100)
+        first, second = (asyncio.create_task(batcher.submit(number)) for number in (1, 2))
+        await asyncio.sleep(1)
+        first.cancel()
+        assert await asyncio.wait_for(second, 10) == 2
+
+    run(run_clients())

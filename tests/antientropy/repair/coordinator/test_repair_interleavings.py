@@ -1,0 +1,83 @@
+"""Tests in which another repair, a ring change or a stall intervenes in a repair. They run in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from unittest.mock import patch
+
+import pytest
+from interleaving import Gate
+from repair_cluster import FULL, Cluster, RingMembership, make_rows, memory_cluster, run_repair
+from repair_peers import make_compare_request
+
+from antientropy import MemoryRowStore, RepairState
+from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.v1 import repair_pb2 as pb
+from gossiper.testing import run
+from gossiper.testing.virtual_loop import get_running_virtual_loop
+
+LEASE_SECONDS = 15
+
+
+def run_with_pair(scenario: Callable[[Cluster], Awaitable[None]]) -> None:
+    """Run ``scenario`` with two nodes that have the same row."""
+
+    async def main() -> None:
+        async with memory_cluster(MemoryRowStore(), MemoryRowStore()) as cluster:
+            for node in cluster.nodes:
+                node.store.apply(make_rows(1))
+            await asyncio.sleep(1)  # The indexes are built.
+            await scenario(cluster)
+
+    run(main())
+
+
+@pytest.mark.parametrize("differing_rows", [0, 1])
+def test_repair_waits_for_a_session_that_another_coordinator_has_on_its_own_node(differing_rows: int) -> None:
+    """That session may still deliver an old row, so even equal replicas do not count as repaired."""
+
+    async def scenario(cluster: Cluster) -> None:
+        service, rival = cluster[0].service.peer_service, cluster[1].endpoint
+        cluster[1].store.apply(make_rows(differing_rows, start=1))
+        await service.unary("Compare", make_compare_request(EMPTY_ROOT, session=1, owner=rival), rival)
+        repair = asyncio.create_task(run_repair(cluster[0]))
+        await asyncio.sleep(LEASE_SECONDS / 2)
+        assert (repair.done(), cluster[0].store.row_count) == (False, 1)
+        await service.unary("Close", pb.CloseRequest(session=1), rival)
+        assert (await repair)[-1].state is RepairState.COMPLETED
+
+    run_with_pair(scenario)
+
+
+def test_no_rows_are_fetched_into_a_range_that_the_node_gave_up_after_the_validation() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster[1].store.apply(make_rows(1, start=1))
+        ranges = RingMembership.ranges
+
+        def get_ranges(membership: RingMembership, keyspace: str) -> object:
+            return [] if membership.local_endpoint == cluster[0].endpoint else ranges(membership, keyspace)
+
+        with Gate(cluster[1].service.peer_service.watermarks["kv"], "join") as gate:
+            repair = asyncio.create_task(run_repair(cluster[0]))
+            await gate.wait_for_call()
+        with patch.object(RingMembership, "ranges", get_ranges):
+            cluster[0].store.drop_range(FULL)
+            assert (await repair)[-1].state is not RepairState.COMPLETED
+        assert cluster[0].rows() == {}
+
+    run_with_pair(scenario)
+
+
+def test_coordinator_takes_its_lease_again_after_a_stall() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster[1].store.apply(make_rows(1, start=1))
+        with Gate(cluster[0].store, "apply") as gate:
+            repair = asyncio.create_task(run_repair(cluster[0]))
+            await gate.wait_for_call()
+            get_running_virtual_loop().stall(2 * LEASE_SECONDS)
+            await asyncio.sleep(1)
+            assert cluster[0].service.peer_service.is_leased("kv", FULL)
+        await repair
+
+    run_with_pair(scenario)
