@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import ConfigError
 from antientropy.limits import PASS_BYTES_MAX, PASS_ROWS_MAX, SCRUB_PERIOD_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
@@ -58,10 +57,6 @@ class RepairConfig:
         vouch_step_seconds: The granularity of the repaired watermark. Repairs that start within the same step record
             the same watermark. If the step is too short, frequent repairs each rewrite the store's watermarks. If it is
             too long, tombstones are kept longer than necessary.
-        purge: The rule that decides when tombstones are removed permanently.
-        gc_grace_seconds: The age at which tombstones are purged with ``PurgeMode.TIME``. The default is ten days, as in
-            Cassandra. It must exceed the propagation delay plus the time between two repairs. Otherwise, replicas that
-            were never down are rejected as stale.
         purge_interval_seconds: The interval between checks for purgeable tombstones.
         not_ready_wait_seconds: How long a replica may make no progress while it builds its index or applies rows before
             it is treated as failed.
@@ -104,8 +99,6 @@ class RepairConfig:
     in_flight_seconds: float = 0.5
     propagation_delay_seconds: float = 3600.0
     vouch_step_seconds: float = 60.0
-    purge: PurgeMode = PurgeMode.REPAIR
-    gc_grace_seconds: float = 864_000.0
     purge_interval_seconds: float = 10.0
     not_ready_wait_seconds: float = 120.0
     pass_rows_max: int = PASS_ROWS_MAX
@@ -154,7 +147,6 @@ class RepairConfig:
                 "lease_wait_seconds",
                 "in_flight_seconds",
                 "propagation_delay_seconds",
-                "gc_grace_seconds",
                 "scrub_period_seconds",
             )
             if not getattr(self, name) >= 0
@@ -169,14 +161,6 @@ class RepairConfig:
             problems.append(
                 f"heartbeat_seconds must be at most a third of lease_seconds ({self.lease_seconds}), "
                 f"got {self.heartbeat_seconds}"
-            )
-        if self.purge is PurgeMode.TIME and self.version_at is None:
-            problems.append("purge=PurgeMode.TIME requires version_at, which maps times to versions")
-        if self.purge is PurgeMode.TIME and self.gc_grace_seconds <= self.propagation_delay_seconds:
-            # The purge watermark would be ahead of any repaired watermark, so every replica would be rejected as stale.
-            problems.append(
-                f"with purge=PurgeMode.TIME, gc_grace_seconds must be greater than propagation_delay_seconds "
-                f"({self.propagation_delay_seconds:g}), got {self.gc_grace_seconds:g}"
             )
         problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
         if problems:

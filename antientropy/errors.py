@@ -93,7 +93,7 @@ class RangeLeasedError(RepairError):
 
 
 class StaleReplicaError(RepairError):
-    """The replica was offline for longer than tombstones were kept, so repairing it may resurrect deleted rows."""
+    """The replica has missed a purge, as an old backup has, so repairing it may resurrect deleted rows."""
 
 
 class PeerError(RepairError):

@@ -110,7 +110,6 @@ class RosterExchange:
             watermarks = await asyncio.to_thread(
                 self._service.peer_service.watermarks[self._keyspace].read_with_pending_purge,
                 [local_range.token_range for local_range in ring.ranges(self._keyspace)],
-                self._service.config.purge,
             )
             columns = (watermarks.fence, watermarks.repaired, watermarks.purge_watermarks)
             response.watermarks.extend(encode_purge_watermarks(column, TokenRange.full()) for column in columns)

@@ -33,7 +33,6 @@ from antientropy.core.roster import (
     follow_placement,
 )
 from antientropy.core.tokens import BUCKET_LEVEL, node_span
-from antientropy.core.tombstones import PurgeMode
 from antientropy.errors import RepairError
 from antientropy.repair.membership import SelectedRange
 from antientropy.repair.models import RepairOptions, RepairState, RepairUpdate
@@ -217,16 +216,14 @@ class Handoff:
         is asked once when it becomes alive. A repair that rejects this member as stale has the same effect.
         """
         ring, watermark_store = self._ring, self._service.peer_service.watermarks[self._keyspace]
-        # When tombstones are purged by age, a dead member makes all others stale, although they have missed nothing.
-        if self._service.config.purge is not PurgeMode.TIME:
-            self._missed_purges |= watermark_store.take_stale_buckets()
+        self._missed_purges |= watermark_store.take_stale_buckets()
         self._asked_peers = set(filter(ring.is_member_alive, self._asked_peers))
         unasked_peers = ring.roster.members.keys() - self._asked_peers
         if replies := await self._exchange.exchange_with(unasked_peers, with_watermarks=True):
             repaired = (await in_thread(self._executor, watermark_store.read)).repaired
             for reply in replies.values():
                 if (remote := reply.watermarks) is not None:
-                    is_missed = (repaired < remote.purge_watermarks) & (remote.purge_watermarks <= remote.repaired)
+                    is_missed = repaired < remote.purge_watermarks
                     self._missed_purges |= reply.member.sources.intersection(np.flatnonzero(is_missed).tolist())
             self._asked_peers.update(replies)
         if self._missed_purges:

@@ -23,8 +23,8 @@ purge watermark
     also adopt it from each other, so that it survives the replacement of replicas.
 
 Watermarks only increase, except in :meth:`Watermarks.without_future_fence`. They satisfy purge watermark <= repaired
-watermark <= write fence, except with time-based purging. Because they are stored with the rows, a replica that is
-restored from a backup has the watermarks of that backup.
+watermark <= write fence. Because they are stored with the rows, a replica that is restored from a backup has the
+watermarks of that backup.
 
 Protocol
 --------
@@ -74,8 +74,7 @@ Failure scenarios
   would be purged immediately, and the row would return from the other replicas. The write fence rejects it like any
   other late write. The writer is notified, so the delete is never acknowledged. Writers must not acknowledge a write
   that the store rejected.
-* A replica is down or partitioned. No session is complete, so repair-based purging stops. With time-based purging, the
-  replica is stale when it returns, and is rejected.
+* A replica is down or partitioned. No session is complete, so purging stops until it returns or is removed.
 * A replica is restored from a backup. Its watermarks are as old as its rows, so it is stale if it has a row below
   a purge that it has missed.
 * A replica gives up a range, keeps its rows, and later replicates the range again. A bucket never counts as repaired
@@ -123,7 +122,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from typing import Final
 
 import numpy as np
@@ -158,17 +156,6 @@ WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMAR
 #: limit, the oldest repair can no longer be confirmed.
 JOINED_REPAIRS_MAX: Final = 512
 _BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
-
-
-class PurgeMode(Enum):
-    """The condition under which tombstones may be purged."""
-
-    REPAIR = "repair"
-    """Purge after a complete repair. A dead replica blocks purging, but deleted rows are never resurrected."""
-    TIME = "time"
-    """Purge by age, like Cassandra's gc_grace. A replica that is offline for longer is rejected when it returns."""
-    NEVER = "never"
-    """Never purge tombstones."""
 
 
 # --- arrays of versions ---
@@ -319,30 +306,23 @@ class Watermarks:
             np.where(buckets, purge_watermarks, self.purge_watermarks),
         )
 
-    def with_purge(self, permitted: Versions, mode: PurgeMode) -> Watermarks:
+    def with_purge(self, permitted: Versions) -> Watermarks:
         """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
 
-        With repair-based purging, `permitted` is capped at this replica's own repaired watermark.
+        `permitted` is capped at this replica's own repaired watermark.
         """
-        if mode is PurgeMode.NEVER:
-            return self
-        if mode is PurgeMode.REPAIR:
-            permitted = np.minimum(permitted, self.repaired)
-        purge_watermarks = merge_versions(self.purge_watermarks, permitted)
-        return replace(self, purge_watermarks=purge_watermarks, fence=merge_versions(self.fence, purge_watermarks))
+        purge_watermarks = merge_versions(self.purge_watermarks, np.minimum(permitted, self.repaired))
+        return replace(self, purge_watermarks=purge_watermarks)
 
     def without_future_fence(self, version_max: int) -> Watermarks:
         """Return a copy in which write fences above `version_max` (roughly the current time) are lowered.
 
         Such a fence was set by a clock that ran ahead, and would block all writes until real time catches up. It is
-        lowered to the repaired or purge watermark, whichever is higher. This is safe regardless of the current clock,
-        because only confirmed sessions rely on the fence, provided that no pending session is confirmed afterward (see
-        :class:`RepairLedger`). The repaired watermark is kept, because a replica that loses it must be wiped once the
-        others have purged.
+        lowered to the repaired watermark. This is safe regardless of the current clock, because only confirmed sessions
+        rely on the fence, provided that no pending session is confirmed afterward (see :class:`RepairLedger`). The
+        repaired watermark is kept, because a replica that loses it must be wiped once the others have purged.
         """
-        fence = np.where(
-            self.fence > np.uint64(version_max), merge_versions(self.repaired, self.purge_watermarks), self.fence
-        )
+        fence = np.where(self.fence > np.uint64(version_max), self.repaired, self.fence)
         return replace(self, fence=fence)
 
 
@@ -384,8 +364,7 @@ def describe_stale_replica(
     )
     return (
         f"{endpoint} is stale and may resurrect deleted rows. Move its store aside and let repair fill a new one, or"
-        " repair with --force and accept that risk. If the other replicas are also stale, keep all stores, remove the"
-        f" dead replicas, and repair once with --force. It has {repair_status},"
+        f" repair with --force and accept that risk. It has {repair_status},"
         f" but tombstones older than {format_version(int(purge_watermarks[oldest_bucket]))} were purged"
     )
 
@@ -525,10 +504,3 @@ class RepairLedger:
             self.repaired.record(confirmation.token_range, as_of)
             self.purgeable.record(confirmation.token_range, min(confirmation.purge_version, as_of))
         return accepted
-
-
-def compute_time_based_watermarks(
-    now_seconds: float, version_at: Callable[[float], int], *, gc_grace_seconds: float
-) -> Versions:
-    """Return purge watermarks that expire all tombstones older than `gc_grace_seconds`, repaired or not."""
-    return uniform_versions(max(0, version_at(max(0.0, now_seconds - gc_grace_seconds))))

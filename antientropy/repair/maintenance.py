@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from antientropy.config import RepairConfig
-from antientropy.core import tombstones
 from antientropy.core.hashing import next_epoch
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TokenRange, node_range
 from antientropy.errors import StoreError
@@ -142,11 +141,11 @@ class Maintenance:
             logger.warning("keyspace %s: rolled back a write fence that was set while the clock was ahead", keyspace)
         await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
         watermarks = await in_thread(self._executor, watermark_store.read)
-        highest_version = max(int(watermarks.repaired.max()), int(watermarks.purge_watermarks.max()))
+        highest_version = int(watermarks.repaired.max())
         if config.version_time is not None and highest_version > max(self._last_logged_version, version_max):
             self._last_logged_version = highest_version
             logger.error(
-                "keyspace %s was repaired or purged up to %.0f s ahead of the local clock and rejects writes until "
+                "keyspace %s was repaired up to %.0f s ahead of the local clock and rejects writes until "
                 "then. If the clock is behind, correct it. If it was previously ahead, "
                 "move the local rows aside, restart the node and run a repair",
                 keyspace,
@@ -175,21 +174,11 @@ class Maintenance:
         if not store.tombstone_count:
             watermark_store.discard_purge_limits()
             return 0
-        purge_limits = self._compute_purge_limits(keyspace, local_ranges)
-        purge_watermarks = watermark_store.read().with_purge(purge_limits, self._config.purge).purge_watermarks
+        purge_watermarks = watermark_store.read_with_pending_purge(local_ranges).purge_watermarks
         removed_count = store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX) if purge_watermarks.any() else 0
         if removed_count:
             logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)
         return removed_count
-
-    def _compute_purge_limits(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> tombstones.Versions:
-        """Return the purge limit of each bucket. Tombstones older than the limit may be purged."""
-        config = self._config
-        if config.purge is tombstones.PurgeMode.TIME and config.version_at is not None:
-            return tombstones.compute_time_based_watermarks(
-                self._clock(), config.version_at, gc_grace_seconds=config.gc_grace_seconds
-            )
-        return self._peer_service.watermarks[keyspace].get_purge_limits(local_ranges)
 
     # --- scrub ---
 

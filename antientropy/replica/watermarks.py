@@ -220,12 +220,10 @@ class WatermarkStore:
         self._stale_buckets -= buckets
         return buckets
 
-    def read_with_pending_purge(
-        self, local_ranges: Sequence[TokenRange], mode: tombstones.PurgeMode
-    ) -> tombstones.Watermarks:
+    def read_with_pending_purge(self, local_ranges: Sequence[TokenRange]) -> tombstones.Watermarks:
         """Return the watermarks as they will be once the purges that repairs have permitted have run."""
         watermarks = self.read()
-        return watermarks.with_purge(self.get_purge_limits(local_ranges), mode)
+        return watermarks.with_purge(self.get_purge_limits(local_ranges))
 
     def _read_verified(self) -> NDArray[np.uint64]:
         """Return the first token, last token and version of each verified range. Shape (n, 3)."""

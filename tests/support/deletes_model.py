@@ -16,7 +16,7 @@ import numpy as np
 from antientropy.core import tombstones
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import BUCKETS, TokenRange
-from antientropy.core.tombstones import Buckets, Confirmation, PurgeMode, RepairLedger, Versions, Watermarks
+from antientropy.core.tombstones import Buckets, Confirmation, RepairLedger, Versions, Watermarks
 
 RowState = tuple[int, bool]
 """The version of a row, and whether the row is a tombstone."""
@@ -143,10 +143,8 @@ class Session:
 class Model:
     """The simulated cluster: its replicas, its in-flight messages and a log of writes for checking invariants."""
 
-    def __init__(
-        self, rules: Rules, *, mode: PurgeMode = PurgeMode.REPAIR, delay: int = 0, names: str = "ABC", keys: str = "abc"
-    ) -> None:
-        self.rules, self.mode, self.delay = rules, mode, delay
+    def __init__(self, rules: Rules, *, delay: int = 0, names: str = "ABC", keys: str = "abc") -> None:
+        self.rules, self.delay = rules, delay
         self.now = 1
         self.keys = keys
         self.replicas = {name: Replica(name, watermarks=Watermarks.for_new_store(0)) for name in names}
@@ -201,8 +199,6 @@ class Model:
             (1, [*[(self.leave, name) for name in members], *[(self.wipe, name) for name in members]]),
             (6, [(self.join, name) for name in sorted(set(self.replicas) - self.members)]),
         ]
-        if self.mode is PurgeMode.TIME:
-            step_groups.append((2, [(self.purge_by_time, name) for name in alive]))
         if self.session is not None:
             step_groups += [(40, [(self.advance,)]), (1, [(self.abandon,)])]
         else:
@@ -433,7 +429,7 @@ class Model:
             fence = tombstones.merge_versions(replica.watermarks.fence, purge_watermarks)
             replica.watermarks = replace(replica.watermarks, fence=fence)
         if replica.find_stale_buckets(purge_watermarks).any():
-            if self.mode is PurgeMode.REPAIR and not replica.was_away:
+            if not replica.was_away:
                 raise HealthyReplicaRejectedError(replica.name)
             return True
         for key, (version, deleted) in replica.rows.items():
@@ -512,8 +508,7 @@ class Model:
             return
         repaired = replica.ledger.repaired.by_bucket([FULL])
         replica.watermarks = replica.watermarks.with_confirmed_repair(repaired, session.purge_watermarks)
-        if self.mode is PurgeMode.REPAIR:
-            self.permit_purge(replica, replica.ledger.purgeable.by_bucket([FULL]), self.mode)
+        self.permit_purge(replica, replica.ledger.purgeable.by_bucket([FULL]))
 
     def follow_up(self, number: int) -> None:
         """Send the confirmation of a finished repair to one more replica. It is lost if that replica is down."""
@@ -525,8 +520,8 @@ class Model:
         if self.replicas[name].alive:
             self.confirm(name, session)
 
-    def permit_purge(self, replica: Replica, purge_limit: Versions, mode: PurgeMode) -> None:
-        watermarks = replica.watermarks.with_purge(purge_limit, mode)
+    def permit_purge(self, replica: Replica, purge_limit: Versions) -> None:
+        watermarks = replica.watermarks.with_purge(purge_limit)
         replica.pending_purge = watermarks.purge_watermarks
         if self.rules.records_before_purge:
             replica.watermarks = watermarks
@@ -540,11 +535,8 @@ class Model:
                 self.counts["purged"] += 1
                 return
         if not self.rules.records_before_purge:
-            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge, self.mode)
+            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge)
         replica.pending_purge = tombstones.zero_versions()
-
-    def purge_by_time(self, name: str) -> None:
-        self.permit_purge(self.replicas[name], tombstones.uniform_versions(max(0, self.now - 12)), PurgeMode.TIME)
 
     # --- Invariant checks ---
 
@@ -569,11 +561,8 @@ class Model:
         self.check()
         highest = tombstones.merge_versions(*(one.watermarks.purge_watermarks for one in self.replicas.values()))
         stale_replicas = [name for name, replica in self.replicas.items() if self.check_stale(replica, highest)]
-        if len(stale_replicas) == len(self.replicas) or (stale_replicas and not self.rules.rejects_stale_replicas):
-            # Under the correct rules, only time-based purging gets here. No replica can rebuild the others.
-            self.counts["unrecoverable"] += 1
-            if self.rules.rejects_stale_replicas:
-                return
+        assert len(stale_replicas) < len(self.replicas), "no replica is left to refill the stale ones"
+        if not self.rules.rejects_stale_replicas:
             stale_replicas = []
         for name in stale_replicas:
             self.counts["stale replica wiped"] += 1

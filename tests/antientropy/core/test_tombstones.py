@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from antientropy.core import tombstones
 from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_range
-from antientropy.core.tombstones import Confirmation, PurgeMode, RepairLedger, Versions, Watermarks
+from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 FULL = TokenRange.full()
 
@@ -61,13 +61,8 @@ def test_watermarks_only_increase_and_repaired_never_exceeds_the_fence() -> None
     )
 
 
-def test_purge_watermark_is_limited_by_the_purge_mode() -> None:
-    watermarks = repaired_as_of(10)
-    assert (watermarks.with_purge(tombstones.uniform_versions(12), PurgeMode.REPAIR).purge_watermarks == 10).all()
-    by_time = watermarks.with_purge(tombstones.uniform_versions(12), PurgeMode.TIME)
-    assert (by_time.purge_watermarks == 12).all()
-    assert (by_time.fence == 12).all(), "the write fence must cover the purge watermark"
-    assert not watermarks.with_purge(tombstones.uniform_versions(12), PurgeMode.NEVER).purge_watermarks.any()
+def test_purge_watermark_is_capped_at_the_repaired_watermark() -> None:
+    assert (repaired_as_of(10).with_purge(tombstones.uniform_versions(12)).purge_watermarks == 10).all()
 
 
 def test_write_fence_in_the_future_is_lowered() -> None:

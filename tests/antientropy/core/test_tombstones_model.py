@@ -29,8 +29,6 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy.core.tombstones import PurgeMode
-
 STEP_CHOICES = st.integers(0, 2**32 - 1)
 
 
@@ -40,29 +38,20 @@ def test_no_deleted_row_returns_and_no_live_row_is_lost(choices: list[int], dela
     Model(Rules(), delay=delay).run(choices)
 
 
-@settings(deadline=None, max_examples=scale_for_soak(25))
-@given(choices=st.lists(STEP_CHOICES, max_size=120))
-def test_no_deleted_row_returns_and_no_live_row_is_lost_with_time_based_purging(choices: list[int]) -> None:
-    Model(Rules(), mode=PurgeMode.TIME).run(choices)
-
-
-def run_random_histories(rules: Rules, *, seeds: range, mode: PurgeMode = PurgeMode.REPAIR) -> Counter[str]:
+def run_random_histories(rules: Rules, *, seeds: range) -> Counter[str]:
     """Run one history per seed, with two or three replicas and one or three keys, and return the event counts."""
     event_counts: Counter[str] = Counter()
     for seed in seeds:
         random = Random(seed)
-        model = Model(
-            rules, mode=mode, delay=seed % 3, names="ABC" if seed % 4 else "AB", keys="a" if seed % 2 else "abc"
-        )
+        model = Model(rules, delay=seed % 3, names="ABC" if seed % 4 else "AB", keys="a" if seed % 2 else "abc")
         model.run(random.randrange(2**32) for _ in range(150))
         event_counts += model.counts
     return event_counts
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [PurgeMode.REPAIR, PurgeMode.TIME])
-def test_random_histories_are_safe_and_cover_the_important_events(mode: PurgeMode) -> None:
-    event_counts = run_random_histories(Rules(), seeds=range(80), mode=mode)
+def test_random_histories_are_safe_and_cover_the_important_events() -> None:
+    event_counts = run_random_histories(Rules(), seeds=range(80))
     for event in (
         "complete",
         "confirmed without a session",

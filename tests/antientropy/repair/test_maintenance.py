@@ -22,7 +22,7 @@ from antientropy import (
     StoreError,
     TokenRange,
 )
-from antientropy.core.tombstones import Confirmation, PurgeMode, zero_versions
+from antientropy.core.tombstones import Confirmation, zero_versions
 from antientropy.repair.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper.testing import run
@@ -140,13 +140,6 @@ def test_nothing_is_purged_during_a_repair() -> None:
     node.permit_purge(FULL, 100)
     node.is_repairing = True
     assert node.purge() == []
-
-
-@pytest.mark.parametrize(("mode", "count"), [(PurgeMode.TIME, 30), (PurgeMode.REPAIR, 5), (PurgeMode.NEVER, 0)])
-def test_purge_mode_selects_the_rule(mode: PurgeMode, count: int) -> None:
-    node = Node(repaired_version=20, purge=mode, gc_grace_seconds=969)
-    node.permit_purge(FULL, 6)
-    assert node.purge() == TOMBSTONES[:count]
 
 
 def test_purge_watermark_is_not_raised_without_tombstones() -> None:

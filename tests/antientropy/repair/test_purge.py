@@ -8,7 +8,6 @@ import pytest
 from repair_cluster import Cluster, Store, make_rows, memory_cluster, run_repair, wait_until, write_continuously
 
 from antientropy import (
-    ConfigError,
     MemoryRowStore,
     RepairConfig,
     RepairMode,
@@ -19,7 +18,6 @@ from antientropy import (
 )
 from antientropy.core import tombstones
 from antientropy.core.tokens import TOKEN_MAX
-from antientropy.core.tombstones import PurgeMode
 from antientropy.replica.watermarks import WatermarkStore
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing
@@ -33,14 +31,12 @@ def version_time(version: int) -> float:
     return version / 1_000
 
 
-def make_config(purge: PurgeMode = PurgeMode.REPAIR, **changes: float) -> RepairConfig:
+def make_config() -> RepairConfig:
     return RepairConfig(
         version_at=version_at,
         version_time=version_time,
         propagation_delay_seconds=600,
         purge_interval_seconds=0.02,
-        purge=purge,
-        **changes,  # type: ignore[arg-type] # the fields are a mix of int and float
     )
 
 
@@ -164,35 +160,9 @@ async def test_preview_and_pull_do_not_raise_repaired_watermark() -> None:
         assert (cluster[0].service.peer_service.watermarks["kv"].read().repaired == initial).all()
 
 
-async def test_time_mode_purges_after_grace_period() -> None:
+async def test_tombstones_are_kept_without_version_at() -> None:
     stores: list[Store] = [MemoryRowStore(), MemoryRowStore()]
-    async with memory_cluster(*stores, config=make_config(PurgeMode.TIME, gc_grace_seconds=7_200)) as cluster:
-        delete_on_all_replicas(cluster)
-        await purge_all(cluster)
-        assert count_tombstones(cluster) == [50, 50]
-        cluster.clock.offset_seconds += 7_200
-        await wait_until(lambda: count_tombstones(cluster) == [0, 0])
-        # A session is needed between Validate and Confirm if the replicas' purge watermarks still differ.
-        assert (await run_repair(cluster[0]))[-1].statistics.round_trips <= 4
-    with pytest.raises(ConfigError, match="version_at"):
-        RepairConfig(purge=PurgeMode.TIME)
-    with pytest.raises(ConfigError, match="gc_grace_seconds"):
-        make_config(PurgeMode.TIME, gc_grace_seconds=600)
-
-
-async def test_purge_watermark_in_the_future_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    stores: list[Store] = [MemoryRowStore() for _ in range(2)]
-    async with memory_cluster(*stores, config=make_config(PurgeMode.TIME, gc_grace_seconds=86_400)) as cluster:
-        delete_on_all_replicas(cluster)
-        cluster.clock.offset_seconds += 30 * 86_400
-        await wait_until(lambda: not any(count_tombstones(cluster)))
-        cluster.clock.offset_seconds -= 30 * 86_400
-        await wait_until(lambda: "2505600 s ahead" in caplog.text)
-
-
-async def test_never_mode_keeps_tombstones() -> None:
-    stores: list[Store] = [MemoryRowStore(), MemoryRowStore()]
-    async with memory_cluster(*stores, config=make_config(PurgeMode.NEVER)) as cluster:
+    async with memory_cluster(*stores, config=RepairConfig(propagation_delay_seconds=600)) as cluster:
         delete_on_all_replicas(cluster)
         for _ in range(4):
             await run_repair(cluster[0])

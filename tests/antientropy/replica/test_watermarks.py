@@ -232,9 +232,8 @@ def test_recent_row_or_old_tombstone_does_not_make_a_replica_stale(
     assert not watermarks.find_stale_buckets(FULL, uniform_versions(100)).any()
 
 
-def test_stored_names_and_setting_values_are_stable() -> None:
+def test_stored_names_are_stable() -> None:
     assert tombstones.WATERMARK_KEYS == ("fence", "repaired", "floors")
-    assert [mode.value for mode in tombstones.PurgeMode] == ["repair", "time", "never"]
 
 
 @pytest.mark.parametrize("versions", [np.zeros(255, np.uint64), np.zeros(256, np.int64)])
@@ -261,10 +260,9 @@ def test_purge_watermark_is_adopted_only_up_to_the_repaired_version(
     assert read_bucket(store) == (100, 100, adopted)
 
 
-@pytest.mark.parametrize(("repaired", "purged"), [(100, 200), (200, 100)])
-def test_withdrawn_fence_stays_above_the_repaired_and_purged_versions(repaired: int, purged: int) -> None:
+def test_withdrawn_fence_stays_at_the_repaired_version() -> None:
     assert set(
-        tombstones.Watermarks(uniform_versions(900), uniform_versions(repaired), uniform_versions(purged))
+        tombstones.Watermarks(uniform_versions(900), uniform_versions(200), uniform_versions(100))
         .without_future_fence(500)
         .fence.tolist()
     ) == {200}
@@ -290,12 +288,6 @@ def test_renewed_session_is_the_last_to_be_evicted(monkeypatch: pytest.MonkeyPat
     assert [bool(ledger.confirm(repair, confirmations)) for repair in (1, 2, 3)] == [True, False, True]
 
 
-@pytest.mark.parametrize(("now", "offset", "expected"), [(1000, 0, 900), (50, 0, 0), (50, 7, 7), (1000, -2000, 0)])
-def test_purge_by_age_subtracts_the_grace_period_and_is_never_negative(now: int, offset: int, expected: int) -> None:
-    purged = tombstones.compute_time_based_watermarks(now, lambda seconds: int(seconds) + offset, gc_grace_seconds=100)
-    assert purged.tolist() == [expected] * 256
-
-
 def test_rows_outside_the_sessions_range_do_not_make_a_replica_stale(
     store: MemoryRowStore, watermarks: WatermarkStore
 ) -> None:
@@ -310,7 +302,7 @@ def test_no_transition_lowers_a_watermark() -> None:
     for after in (
         before.with_fence(50, np.ones(256, np.bool_)),
         before.with_confirmed_repair(lower, lower),
-        *(before.with_purge(lower, mode) for mode in tombstones.PurgeMode),
+        before.with_purge(lower),
     ):
         assert (after.fence.min(), after.repaired.min(), after.purge_watermarks.min()) == (300, 200, 100)
 
@@ -364,6 +356,5 @@ def test_enrollment_discards_what_was_verified_in_an_earlier_tenure(
 def test_pending_purge_is_reported_before_it_has_run(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     watermarks.join(1, [FULL], 80)
     watermarks.confirm(1, [tombstones.Confirmation(FULL, 40, tombstones.zero_versions())], [FULL])
-    for mode, expected in ((tombstones.PurgeMode.REPAIR, 40), (tombstones.PurgeMode.NEVER, 0)):
-        assert set(watermarks.read_with_pending_purge([FULL], mode).purge_watermarks.tolist()) == {expected}
+    assert set(watermarks.read_with_pending_purge([FULL]).purge_watermarks.tolist()) == {40}
     assert read_bucket(store) == (80, 80, 0)
