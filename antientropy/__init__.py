@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import row_digest, token_of
     from antientropy.core.merkle import HashTree, Root
-    from antientropy.core.modes import RepairMode, Strategy
+    from antientropy.core.modes import RepairMode
     from antientropy.core.placement import partition_of
     from antientropy.core.rows import Changes, Row, RowDigests
     from antientropy.core.schedule import SchedulerSettings
@@ -144,7 +144,6 @@ __all__ = [
     "StoreInUseError",
     "StoreReadOnlyError",
     "StoreTransaction",
-    "Strategy",
     "Throttle",
     "TokenRange",
     "UnknownKeyspaceError",
@@ -170,7 +169,7 @@ _NAMES_BY_MODULE = {
     ".core.placement": "partition_of",
     ".core.hashing": "row_digest token_of",
     ".core.merkle": "HashTree Root",
-    ".core.modes": "RepairMode Strategy",
+    ".core.modes": "RepairMode",
     ".core.rows": "Changes Row RowDigests",
     ".core.schedule": "SchedulerSettings",
     ".core.tokens": "TokenRange",

@@ -70,10 +70,6 @@ LOG_INTERVAL_SECONDS: Final = 60.0
 HISTORY_REPAIRS_MAX: Final = 1_000
 #: The number of lines after which the repair history file is compacted.
 HISTORY_LINES_MAX: Final = 10_000
-#: The maximum number of differing rows that one pass finds and streams (6 MB). An updated row counts twice.
-PASS_ROWS_MAX: Final = 100_000
-#: The maximum size of the rows that one pass streams, which takes seconds on a fast network.
-PASS_BYTES_MAX: Final = 256 * 1024 * 1024
 #: The maximum number of detail messages per repair. More than a page or two would bury the important ones.
 DETAIL_LINES_MAX: Final = 50
 #: The maximum number of tombstones purged in one batch. A batch takes milliseconds, so it barely delays other writes.
@@ -110,3 +106,32 @@ HASH_NODES_PER_REQUEST_MAX: Final = 1_024
 ROWS_LISTED_PER_REPLY_MAX: Final = 32_768
 #: The maximum number of requests in one search, so that a peer cannot prolong it forever. A million rows need dozens.
 LOCATE_REQUESTS_MAX: Final = 4_096
+
+# The library reads the following constants as ``limits.NAME`` when it needs them, so that a test can override them.
+
+#: The maximum number of differing rows that one pass finds and streams (6 MB). An updated row counts twice.
+PASS_ROWS_MAX: Final = 100_000
+#: The maximum size of the rows that one pass streams, which takes seconds on a fast network.
+PASS_BYTES_MAX: Final = 256 * 1024 * 1024
+#: The maximum number of passes over the same tokens. Replicas that are being written to need two.
+PASSES_MAX: Final = 4
+#: The maximum number of snapshots held open for peers. Each uses 3 MB, or 28 MB beyond two million rows.
+SNAPSHOTS_MAX: Final = 8
+#: How long a participant keeps a session open without a request from its coordinator. It outlasts a busy disk.
+LEASE_SECONDS: Final = 15.0
+#: The interval between the heartbeats that renew a lease. Several in a row can be lost before the lease expires.
+LEASE_RENEWAL_SECONDS: Final = 2.0
+#: How long a repair retries while another one holds its range. It outlasts the lease of a killed coordinator.
+LEASE_WAIT_SECONDS: Final = 60.0
+#: How long a session waits, once, before it streams a recent row, whose original write is probably still on its way.
+IN_FLIGHT_SECONDS: Final = 0.5
+#: How long a replica may make no progress while it builds its index or applies rows, before it is treated as failed.
+NO_PROGRESS_SECONDS_MAX: Final = 120.0
+#: The deadline for an entire repair. It only ends a repair that hangs, because a throttled one can take days.
+REPAIR_SECONDS_MAX: Final = 7 * 86_400.0
+#: The maximum number of attempts of a call. With a deadline of 10 s, an unresponsive peer has failed after 40 s.
+CALL_ATTEMPTS_MAX: Final = 4
+#: The delay before the first retry of a call. It doubles with each further retry.
+RETRY_DELAY_SECONDS: Final = 0.1
+#: The longest delay between two attempts of a call, which is well within a lease.
+RETRY_DELAY_SECONDS_MAX: Final = 2.0

@@ -54,7 +54,6 @@ def create_node(options: argparse.Namespace, store: LmdbRowStore) -> ShardedNode
         version_at=version_at,
         bytes_per_second=options.throttle,
         propagation_delay_seconds=options.propagation_delay,
-        vouch_step_seconds=options.propagation_delay / 60,
         purge_interval_seconds=min(10, options.propagation_delay),
     )
     return ShardedNode(gossiper, store, replication_factor=options.copies, config=config, listen_admin=options.admin)

@@ -6,7 +6,7 @@ This module also adapts the gossip and repair admin services, so that neither by
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Coroutine
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final, Protocol
 
@@ -257,10 +257,8 @@ class ShardedGossipAdmin(GossipAdmin):
 class ShardedRepairAdmin(RepairAdmin):
     """The repair admin service of a sharded node."""
 
-    def __init__(
-        self, node: AdministeredNode, service: RepairService, scheduler: RepairScheduler, clock: Callable[[], float]
-    ) -> None:
-        super().__init__(service, scheduler, clock=clock)
+    def __init__(self, node: AdministeredNode, service: RepairService, scheduler: RepairScheduler) -> None:
+        super().__init__(service, scheduler)
         self._node = node
 
     async def DescribeReplica(self, request: pb.DescribeReplicaRequest, context: Context) -> pb.DescribeReplicaResponse:  # noqa: N802

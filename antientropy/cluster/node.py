@@ -131,14 +131,7 @@ class ReplicaNode:
             random=random,
             clock=clock,
         )
-        self.scheduler: Final = RepairScheduler(
-            self.repair_service,
-            SchedulerSettings() if schedule is None else schedule,
-            membership,
-            metrics=self.repair_service.metrics,
-            random=random,
-            clock=clock,
-        )
+        self.scheduler: Final = RepairScheduler(self.repair_service, schedule)
         self.admin_address: str | None = None
         self.web_address: str | None = None
         self._listen_admin, self._listen_web = listen_admin, listen_web
@@ -200,7 +193,7 @@ class ReplicaNode:
                 certificate. Without it, make sure that only operators can reach the server.
         """
         GossipAdmin(self.gossiper, self._application).register(server)
-        RepairAdmin(self.repair_service, self.scheduler, clock=self._clock).register(server)
+        RepairAdmin(self.repair_service, self.scheduler).register(server)
 
     async def _build_overview(self) -> object:
         """Return the repair data for the status page."""

@@ -274,7 +274,7 @@ class ShardedNode(ReplicaNode):
                 certificate. Without it, make sure that only operators can reach the server.
         """
         ShardedGossipAdmin(self, self._application).register(server)
-        ShardedRepairAdmin(self, self.repair_service, self.scheduler, self._clock).register(server)
+        ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)
         RingAdmin(self, self._application).register(server)
 
     async def _build_ring_overview(self) -> object:

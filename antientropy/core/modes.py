@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class Strategy(Enum):
-    """The strategy for finding differing rows. All values except ``AUTO`` are intended for benchmarks."""
+    """A way to find differing rows. A repair always starts with ``AUTO``, and reports which of the others it used."""
 
     AUTO = "auto"
     """Choose the strategy that needs the fewest bytes, based on an estimate of the difference."""

@@ -54,7 +54,7 @@ from numpy.typing import NDArray
 from antientropy.core.modes import RepairMode
 from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX
+from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, IN_FLIGHT_SECONDS, PASSES_MAX
 
 #: The number of times that a peer may be retried in one session before it is marked as failed.
 PEER_RETRIES_MAX: Final = 3
@@ -124,10 +124,10 @@ Step = Compare | Locate | Stream | Wait | Rebuild | Finish
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PassLimits:
-    """The limits of a repair session. Each field matches a setting in :class:`~antientropy.config.RepairConfig`."""
+    """The limits of a repair session. :mod:`antientropy.limits` explains them."""
 
-    passes_max: int = 4
-    in_flight_seconds: float = 0.5
+    passes_max: int = PASSES_MAX
+    in_flight_seconds: float = IN_FLIGHT_SECONDS
     version_at: Callable[[float], int] | None = None
     """A function that converts a Unix time to a version. If None, no row is considered to be in flight."""
 

@@ -21,6 +21,16 @@ from antientropy.errors import ConfigError
 #: The earliest and latest points at which a range becomes due, as fractions of its period.
 DUE_FRACTION_MIN: Final = 0.7
 DUE_FRACTION_MAX: Final = 0.9
+#: The delay between startup and the first repair, which gives the node time to discover its peers.
+INITIAL_DELAY_SECONDS: Final = 60.0
+#: The interval between checks for due ranges. A repair may start up to this much later than its due time.
+CHECK_INTERVAL_SECONDS: Final = 30.0
+#: The largest fraction of the period that either of those may take. A range that is due still starts within its period.
+_DELAY_FRACTION_MAX: Final = 0.1
+#: The delay before a failed repair is retried. It doubles with each failure, so that a broken disk is not kept busy.
+RETRY_SECONDS: Final = 30.0
+#: The longest retry delay. A range may stay unrepaired for this long after its replica has recovered.
+RETRY_SECONDS_MAX: Final = 3600.0
 #: The tolerated clock skew between replicas. A repair time further in the future comes from a wrong clock.
 _CLOCK_SKEW_SECONDS_MAX: Final = 60.0
 #: The maximum length of a stored failure message.
@@ -83,16 +93,6 @@ class SchedulerSettings:
             has been repaired.
         windows: The local times of day in which repairs may start, such as ``22:00-06:00``. If empty, they may start at
             any time. A repair that is still running when its window closes runs to completion.
-        initial_delay_seconds: The delay between startup and the first repair, randomly extended by up to 50%. If it is
-            too short, the peers are not known yet. If it is too long, a node that restarts often never repairs.
-        check_interval_seconds: The interval between checks for due ranges. A repair may start up to this much later
-            than its due time.
-        retry_seconds: The delay before retrying a failed repair. It doubles with each further failure, so that a
-            broken disk is not retried constantly.
-        retry_seconds_max: The upper limit of the retry delay. A range may stay unrepaired for this long after its
-            replica has recovered.
-        repair_seconds_max: The time after which a repair is canceled, so that a hung repair does not block others. The
-            next repair continues with the rows that still differ.
 
     Raises:
         ConfigError: One or more settings are invalid. The error lists all of them.
@@ -107,26 +107,11 @@ class SchedulerSettings:
     enabled: bool = True
     period_seconds: float = 3600.0
     windows: tuple[str, ...] = ()
-    initial_delay_seconds: float = 60.0
-    check_interval_seconds: float = 30.0
-    retry_seconds: float = 30.0
-    retry_seconds_max: float = 3600.0
-    repair_seconds_max: float = 10_800.0
 
     def __post_init__(self) -> None:
-        problems = [
-            f"{name} must be a finite number greater than 0, got {getattr(self, name)}"
-            for name in (
-                "period_seconds",
-                "check_interval_seconds",
-                "retry_seconds",
-                "retry_seconds_max",
-                "repair_seconds_max",
-            )
-            if not (math.isfinite(getattr(self, name)) and getattr(self, name) > 0)
-        ]
-        if not (math.isfinite(self.initial_delay_seconds) and self.initial_delay_seconds >= 0):
-            problems.append(f"initial_delay_seconds must be a finite number >= 0, got {self.initial_delay_seconds}")
+        problems = []
+        if not (math.isfinite(self.period_seconds) and self.period_seconds > 0):
+            problems.append(f"period_seconds must be a finite number greater than 0, got {self.period_seconds}")
         for text in self.windows:
             try:
                 Window.parse(text)
@@ -170,7 +155,7 @@ class RepairSchedule:
     """Tracks the ranges that a node repairs automatically, and decides when each is due.
 
     Args:
-        settings: The repair period, time windows and retry delays.
+        settings: The repair period and time windows.
         started_at: The Unix time in seconds at which the scheduler started. The initial delay counts from this time.
         phase: A random number from 0 to 1 that staggers repairs across nodes. A higher value makes ranges due later in
             their period and lengthens the initial delay.
@@ -186,6 +171,14 @@ class RepairSchedule:
     def __post_init__(self) -> None:
         self.windows = tuple(map(Window.parse, self.settings.windows))
 
+    @property
+    def check_interval_seconds(self) -> float:
+        """The interval between checks for due ranges."""
+        return self._fit_into_period(CHECK_INTERVAL_SECONDS)
+
+    def _fit_into_period(self, delay_seconds: float) -> float:
+        return min(delay_seconds, _DELAY_FRACTION_MAX * self.settings.period_seconds)
+
     def observe(self, states: Sequence[RangeState], now: float) -> None:
         """Replace the scheduled ranges with `states`. A range keeps its failure state until it has been repaired."""
         self.started_at = min(self.started_at, now)
@@ -199,7 +192,7 @@ class RepairSchedule:
             state.seen_at = now if previous is None else min(previous.seen_at, now)
             if previous is not None and previous.repaired_at == state.repaired_at:
                 state.failures, state.last_error = previous.failures, previous.last_error
-                state.retry_at = min(previous.retry_at, now + self.settings.retry_seconds_max)
+                state.retry_at = min(previous.retry_at, now + RETRY_SECONDS_MAX)
         self.ranges = list(states)
 
     def get_due_ranges(self, now: float, utc_offset: float = 0.0) -> list[RangeState]:
@@ -218,12 +211,12 @@ class RepairSchedule:
         """Record a failed repair, and schedule a retry with exponential backoff."""
         state.failures += 1
         state.last_error = reason[:_ERROR_CHARACTERS_MAX]
-        backoff_seconds = self.settings.retry_seconds * 2.0 ** min(state.failures - 1, 60)
-        state.retry_at = now + min(self.settings.retry_seconds_max, backoff_seconds)
+        backoff_seconds = RETRY_SECONDS * 2.0 ** min(state.failures - 1, 60)
+        state.retry_at = now + min(RETRY_SECONDS_MAX, backoff_seconds)
 
     def due_at(self, state: RangeState, utc_offset: float = 0.0) -> float:
         """Return the time at which a range becomes due, adjusted for windows, retries and the initial delay."""
-        delay_seconds = self.settings.initial_delay_seconds * (1 + self.phase / 2)
+        delay_seconds = self._fit_into_period(INITIAL_DELAY_SECONDS) * (1 + self.phase / 2)
         earliest_start = max(self.started_at + delay_seconds, state.retry_at)
         if state.repaired_at is None:
             # A range whose replicas have just changed is probably still being handed off.

@@ -155,6 +155,10 @@ WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMAR
 #: The maximum number of joined repairs that a replica remembers. Each node coordinates one or two at a time. Beyond the
 #: limit, the oldest repair can no longer be confirmed.
 JOINED_REPAIRS_MAX: Final = 512
+#: The number of steps of the repaired watermark per propagation delay. A step is a minute by default, and keeps a
+#: tombstone only that much longer.
+_STEPS_PER_DELAY: Final = 60
+_STEP_SECONDS_MIN: Final = 1.0
 _BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
@@ -373,16 +377,13 @@ def describe_stale_replica(
 
 
 def session_version(
-    started_at_seconds: float,
-    version_at: Callable[[float], int],
-    *,
-    propagation_delay_seconds: float,
-    step_seconds: float = 60.0,
+    started_at_seconds: float, version_at: Callable[[float], int], *, propagation_delay_seconds: float
 ) -> int:
     """Return the cutoff version of a session, which is its start time minus the write propagation delay.
 
-    The time is rounded down to a multiple of `step_seconds`, so that back-to-back repairs do not rewrite watermarks.
+    The time is rounded down to a whole step, so that back-to-back repairs do not rewrite watermarks.
     """
+    step_seconds = max(_STEP_SECONDS_MIN, propagation_delay_seconds / _STEPS_PER_DELAY)
     return max(0, version_at(max(0.0, (started_at_seconds - propagation_delay_seconds) // step_seconds * step_seconds)))
 
 

@@ -5,8 +5,7 @@ Register the service on the admin listener only.
 
 from __future__ import annotations
 
-import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from enum import Enum
 from typing import Any, Final, NoReturn, TypeVar
@@ -81,7 +80,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     Args:
         service: The repair service to administer.
         scheduler: The repair scheduler, if the node has one.
-        clock: A function that returns the current time in seconds since the epoch. Use the same clock as the service.
 
     Example:
         >>> import asyncio
@@ -99,16 +97,10 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         nodetool can connect to port ...
     """
 
-    def __init__(
-        self,
-        service: RepairService,
-        scheduler: RepairScheduler | None = None,
-        *,
-        clock: Callable[[], float] = time.time,
-    ) -> None:
+    def __init__(self, service: RepairService, scheduler: RepairScheduler | None = None) -> None:
         self._service = service
         self._scheduler = scheduler
-        self._clock = clock
+        self._clock = service.clock
 
     def register(self, server: grpc.aio.Server) -> None:
         """Register the admin service on a gRPC server.

@@ -18,6 +18,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import Final
 
+from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import next_epoch
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TokenRange, node_range
@@ -123,7 +124,7 @@ class Maintenance:
 
     async def _expire_sessions(self) -> None:
         while True:
-            await asyncio.sleep(self._config.lease_seconds / _EXPIRY_CHECKS_PER_LEASE)
+            await asyncio.sleep(limits.LEASE_SECONDS / _EXPIRY_CHECKS_PER_LEASE)
             await self._peer_service.close_expired_sessions()
 
     async def _build_index(self, keyspace: str) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from antientropy.core.modes import RepairMode, Strategy
+from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 
 if TYPE_CHECKING:  # Importing this at run time would make programs that only print reports load numpy.
@@ -29,7 +29,6 @@ class RepairOptions:
             maintains incrementally (``-full``).
         force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
             never counts as a repair of all replicas.
-        strategy: The algorithm that finds the differing rows.
         trace: Report every request with its size and duration.
 
     Example:
@@ -46,7 +45,6 @@ class RepairOptions:
     mode: RepairMode = RepairMode.REPAIR
     full: bool = False
     force: bool = False
-    strategy: Strategy = Strategy.AUTO
     trace: bool = False
 
     @property

@@ -7,13 +7,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from random import Random
 from typing import Final
 
 from antientropy.core.schedule import RangeState, RepairSchedule, SchedulerSettings
 from antientropy.errors import AntiEntropyError
-from antientropy.repair.membership import Membership
-from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
 from antientropy.repair.service import RepairService
 from peerkit.logs import get_logger
@@ -23,6 +20,9 @@ logger = get_logger(__name__)
 
 #: The timeout for refreshing the schedule. If a store is too busy to respond in time, the last known status is used.
 REFRESH_TIMEOUT_SECONDS: Final = 2.0
+#: The time after which a scheduled repair is canceled, so that one that hangs does not block the others. The next
+#: repair continues with the rows that still differ.
+SCHEDULED_REPAIR_SECONDS_MAX: Final = 3 * 3600.0
 
 
 class RepairScheduler:
@@ -38,13 +38,7 @@ class RepairScheduler:
 
     Args:
         service: The service that runs the repairs.
-        settings: The repair period, time windows and retry delays.
-        membership: The same membership that the service uses.
-        metrics: The metrics to update, usually ``service.metrics``. If None, a new instance is created.
-        random: The source of jitter, which staggers the repairs of nodes that start at the same time.
-        clock: A function that returns the current time in seconds since the epoch.
-        utc_offset: A function that maps a time to the UTC offset of local time in seconds, for the time windows. If
-            None, the system time zone is used.
+        settings: The repair period and time windows. If None, every range is repaired once an hour.
 
     Example:
         >>> import asyncio
@@ -53,7 +47,7 @@ class RepairScheduler:
         ...     membership = FixedMembership("127.0.0.1:7100", [])
         ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
         ...         settings = SchedulerSettings(period_seconds=86_400, windows=("22:00-06:00",))
-        ...         scheduler = RepairScheduler(service, settings, membership, metrics=service.metrics)
+        ...         scheduler = RepairScheduler(service, settings)
         ...         await scheduler.start()
         ...         print(scheduler.is_running, scheduler.status().windows)
         ...         await scheduler.stop()
@@ -61,25 +55,13 @@ class RepairScheduler:
         True ('22:00-06:00',)
     """
 
-    def __init__(
-        self,
-        service: RepairService,
-        settings: SchedulerSettings,
-        membership: Membership,
-        *,
-        metrics: RepairMetrics | None = None,
-        random: Random | None = None,
-        clock: Callable[[], float] = time.time,
-        utc_offset: Callable[[float], float] | None = None,
-    ) -> None:
+    def __init__(self, service: RepairService, settings: SchedulerSettings | None = None) -> None:
         self._service = service
-        self._settings = settings
-        self._membership = membership
-        self._metrics = RepairMetrics() if metrics is None else metrics
-        self._random = Random() if random is None else random  # noqa: S311 - used only for jitter
-        self._clock = clock
-        self._utc_offset = _get_local_utc_offset if utc_offset is None else utc_offset
-        self._schedule = RepairSchedule(settings, clock())
+        self._settings = SchedulerSettings() if settings is None else settings
+        self._membership = service.membership
+        self._metrics = service.metrics
+        self._clock = service.clock
+        self._schedule = RepairSchedule(self._settings, self._clock())
         self._task: asyncio.Task[None] | None = None
         self._active_ranges: list[RangeState] = []
         self._repair_id = ""
@@ -96,7 +78,7 @@ class RepairScheduler:
         """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
         if self._task is not None or not self._settings.enabled:
             return
-        self._schedule = RepairSchedule(self._settings, self._clock(), self._random.random())
+        self._schedule = RepairSchedule(self._settings, self._clock(), self._service.random.random())
         self._unregister_gauges = self._metrics.add_source(self._collect_gauges)
         self._task = asyncio.create_task(self._run(), name="antientropy scheduler")
 
@@ -134,7 +116,7 @@ class RepairScheduler:
             The status as of the last periodic check or :meth:`refresh`, with the ranges ordered by due time.
         """
         now = self._clock()
-        utc_offset_seconds = self._utc_offset(now)
+        utc_offset_seconds = _get_local_utc_offset(now)
         active_keys = {(state.keyspace, state.token_range) for state in self._active_ranges}
         ranges = [
             ScheduledRange(
@@ -172,7 +154,7 @@ class RepairScheduler:
             Copies of the summaries with ``due_at`` and ``stalled`` filled in.
         """
         now = self._clock()
-        utc_offset_seconds = self._utc_offset(now)
+        utc_offset_seconds = _get_local_utc_offset(now)
         states = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
         annotated_summaries = []
         for summary in summaries:
@@ -198,7 +180,7 @@ class RepairScheduler:
             try:
                 await self._update_schedule()
                 while not self._is_paused and (
-                    due_ranges := self._schedule.get_due_ranges(now := self._clock(), self._utc_offset(now))
+                    due_ranges := self._schedule.get_due_ranges(now := self._clock(), _get_local_utc_offset(now))
                 ):
                     await self._repair(due_ranges)
             except AntiEntropyError as error:
@@ -206,7 +188,7 @@ class RepairScheduler:
             except Exception:  # A bug here or in the application's Membership must not stop scheduled repairs for good.
                 logger.exception("unexpected error in the repair scheduler; retrying at the next check")
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._settings.check_interval_seconds):
+                async with asyncio.timeout(self._schedule.check_interval_seconds):
                     await self._wakeup_event.wait()
 
     async def _update_schedule(self) -> None:
@@ -238,14 +220,14 @@ class RepairScheduler:
         options = RepairOptions(token_ranges=tuple(sorted(state.token_range for state in due_ranges)))
         reason = "the repair ended without a result"
         try:
-            async with asyncio.timeout(self._settings.repair_seconds_max):
+            async with asyncio.timeout(SCHEDULED_REPAIR_SECONDS_MAX):
                 async with aclosing(self._service.repair(due_ranges[0].keyspace, options)) as updates:
                     async for update in updates:
                         self._repair_id = update.repair_id
                         reason = update.message or reason
                         outcome = update.state.value if update.is_last else outcome
         except TimeoutError:
-            reason = f"the repair took longer than {self._settings.repair_seconds_max:g} s"
+            reason = f"the repair took longer than {SCHEDULED_REPAIR_SECONDS_MAX:g} s"
         except AntiEntropyError as error:
             reason = str(error)
         finally:

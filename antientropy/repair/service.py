@@ -23,6 +23,7 @@ from typing import Final
 
 import grpc.aio
 
+from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import (
@@ -122,11 +123,11 @@ class RepairService:
         self._replicas = {
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
-        self._membership = membership
+        self.membership: Final = membership
         self._tls = self.config.credentials()
         self.transport: Final = GrpcPeerTransport(self._tls) if transport is None else transport
-        self._random = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
-        self._clock = clock
+        self.random: Final = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
+        self.clock: Final = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
         # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
         self._executor = ThreadPoolExecutor(1, "antientropy")
@@ -140,7 +141,7 @@ class RepairService:
             self.config,
             transport=self.transport,
             executor=self._executor,
-            random=self._random,
+            random=self.random,
             throttle=self.throttle.acquire,
             clock=clock,
             get_repaired_ranges=self._history.ranges,
@@ -183,7 +184,7 @@ class RepairService:
         if self._is_started:
             return
         if self._tls is not None and self._checks_port:
-            await _check_local_port(self._tls, self._membership.local_endpoint)
+            await _check_local_port(self._tls, self.membership.local_endpoint)
         self._is_started = True
         await in_thread(self._executor, self._history.load)
         await self._maintenance.start()
@@ -249,7 +250,7 @@ class RepairService:
         tombstone_count, stored_bytes = await in_thread(
             self._executor, lambda: (store.tombstone_count, store.stored_bytes)
         )
-        ranges = self._membership.ranges(keyspace)
+        ranges = self.membership.ranges(keyspace)
         token_counts: Counter[str] = Counter()
         for local_range in ranges:
             token_count = local_range.token_range.last - local_range.token_range.first + 1
@@ -264,7 +265,7 @@ class RepairService:
             tree_depth=replica.tree_depth,
             replicas=tuple(ratios),
             replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
-            held_ratio=ratios.get(self._membership.local_endpoint, 0.0),
+            held_ratio=ratios.get(self.membership.local_endpoint, 0.0),
             held_ratios=ratios if is_covered(TokenRange.full(), ranges) else {},
         )
 
@@ -305,13 +306,13 @@ class RepairService:
         self._get_replica(keyspace)
         repaired_ranges, unreachable_peers = list(self._history.ranges(keyspace)), frozenset[str]()
         if ask_peers:
-            peer_entries, unreachable_peers = await fetch_peer_histories(self.transport, self._membership, keyspace)
+            peer_entries, unreachable_peers = await fetch_peer_histories(self.transport, self.membership, keyspace)
             repaired_ranges += peer_entries
         purge_watermarks = (
             await in_thread(self._executor, self.peer_service.watermarks[keyspace].read)
         ).purge_watermarks
         return summarize_ranges(
-            keyspace, self._membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable_peers
+            keyspace, self.membership.ranges(keyspace), repaired_ranges, purge_watermarks, unreachable_peers
         )
 
     # --- repairs ---
@@ -384,25 +385,25 @@ class RepairService:
 
     async def _create_repair(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
         replica = self._get_replica(keyspace)
-        ranges = select_ranges(keyspace, options, self._membership)
+        ranges = select_ranges(keyspace, options, self.membership)
         await self._wait_for_overlapping_repairs(keyspace, ranges)
         # There is no await from here on, so if two repairs start concurrently, the second one sees the first.
         self._check_started()
         context = RepairContext(
-            repair_id=str(uuid.UUID(int=self._random.getrandbits(128), version=4)),
+            repair_id=str(uuid.UUID(int=self.random.getrandbits(128), version=4)),
             keyspace=keyspace,
             options=options,
             ranges=ranges,
             config=self.config,
             replica=replica,
             watermarks=self.peer_service.watermarks[keyspace],
-            membership=self._membership,
+            membership=self.membership,
             transport=self.transport,
             leases=self.peer_service,
             executor=self._executor,
             throttle=self.throttle.acquire,
-            random=self._random,
-            clock=self._clock,
+            random=self.random,
+            clock=self.clock,
         )
         repair = RepairCoordinator(context, self._history)
         self._repairs[context.repair_id] = repair
@@ -415,7 +416,7 @@ class RepairService:
             RepairRunningError: An overlapping repair did not finish in time.
         """
         monotonic_clock = asyncio.get_running_loop().time
-        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, self.config.lease_wait_seconds)
+        deadline = monotonic_clock() + min(_OVERLAP_WAIT_SECONDS_MAX, limits.LEASE_WAIT_SECONDS)
         while overlapping_repairs := [
             repair for repair in self._repairs.values() if _overlaps(repair, keyspace, ranges)
         ]:

@@ -339,5 +339,4 @@ def compute_repair_version(config: RepairConfig, started_at: float) -> int:
         started_at,
         config.version_at,
         propagation_delay_seconds=config.propagation_delay_seconds,
-        step_seconds=config.vouch_step_seconds,
     )

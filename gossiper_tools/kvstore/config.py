@@ -47,10 +47,6 @@ ROWS_COMPLETE_UNTIL_KEY: Final = "kvstore.rows-whole-until"
 
 _DAY_SECONDS: Final = 86_400.0
 _YEAR_SECONDS: Final = 366 * _DAY_SECONDS
-#: The delay before the first scheduled repair, which gives the node time to discover its peers.
-_FIRST_REPAIR_DELAY_SECONDS: Final = 60.0
-#: The interval between checks of the repair schedule.
-_REPAIR_CHECK_INTERVAL_SECONDS: Final = 30.0
 
 
 def _setting(default: object, metavar: str, help_text: str) -> Any:
@@ -321,8 +317,6 @@ class KvStoreConfig:
             enabled=period_seconds > 0,
             period_seconds=period_seconds or REPAIR_PERIOD_SECONDS,
             windows=(self.repair_window,) if self.repair_window and period_seconds else (),
-            initial_delay_seconds=min(_FIRST_REPAIR_DELAY_SECONDS, period_seconds / 10),
-            check_interval_seconds=max(0.1, min(_REPAIR_CHECK_INTERVAL_SECONDS, period_seconds / 10)),
         )
 
     def credentials(self) -> Tls | None:

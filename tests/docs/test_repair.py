@@ -60,7 +60,7 @@ async def test_scheduler_example_uses_the_window() -> None:
     exec(find_example(PAGE, "RepairScheduler("), namespace)
     membership = FixedMembership("127.0.0.1:7100", [])
     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
-        scheduler = await namespace["repair_nightly"](service, membership)
+        scheduler = await namespace["repair_nightly"](service)
         assert (scheduler.is_running, scheduler.status().windows) == (True, ("22:00-06:00",))
         await scheduler.stop()
 

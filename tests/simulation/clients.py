@@ -8,7 +8,7 @@ from contextlib import aclosing
 from random import Random
 from typing import Final
 
-from antientropy.core.modes import RepairMode, Strategy
+from antientropy.core.modes import RepairMode
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import AntiEntropyError
@@ -184,7 +184,6 @@ class Clients:
             mode=rng.choice([*[RepairMode.REPAIR] * 6, *RepairMode]),
             full=rng.random() < 0.1,
             force=rng.random() < 0.1,
-            strategy=rng.choice([Strategy.AUTO, Strategy.AUTO, *Strategy]),
         )
         # One repair in four is cancelled partway through, as if by Ctrl-C.
         updates_max = rng.randint(1, 12) if rng.random() < 0.25 else None

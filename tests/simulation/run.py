@@ -24,6 +24,7 @@ from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
 from tests.simulation.sharded.phases import run_sharded_phases
 from tests.simulation.sharded.world import ShardedWorld
+from tests.simulation.store import patch_repair
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
@@ -63,6 +64,8 @@ def run_seed(options: Options) -> SeedResult:
                 stack.enter_context(world.patch_library())
             elif not (options.leaders or options.overload):
                 world.observers = stack.enter_context(observe_engines(world.owners, world.network, world.report))
+            if options.store and not options.sharded:
+                stack.enter_context(patch_repair(world.create_rng("strategies")))
             try:
                 runner.run(_run_until_violation(world))
             except* Violation as group:

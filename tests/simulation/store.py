@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NoReturn, cast
+from unittest.mock import patch
 
 from google.protobuf.message import Message
 
+from antientropy import limits
 from antientropy.cluster.node import ReplicaNode
 from antientropy.config import RepairConfig
+from antientropy.core.diff.locator import Locator, SearchSnapshot
+from antientropy.core.modes import Strategy
 from antientropy.core.rows import Row
 from antientropy.errors import StoreClosedError
 from antientropy.repair.membership import Membership
@@ -48,12 +52,8 @@ _REPAIR_SETTINGS: Final[dict[str, Any]] = {
     "bytes_per_second": None,
     "rpc_timeout_seconds": 5.0,
     "scrub_period_seconds": 600.0,
-    "lease_seconds": 6.0,
-    "heartbeat_seconds": 2.0,
-    "lease_wait_seconds": 20.0,
     "propagation_delay_seconds": PROPAGATION_DELAY_SECONDS,
     "purge_interval_seconds": 2.0,
-    "vouch_step_seconds": 1.0,
 }
 #: The name of the replication service on the simulated network.
 _REPLICATION_SERVICE: Final = "replication"
@@ -206,6 +206,20 @@ class StoreMachine(Machine, Environment):
             pass
 
         return f"clients.{self.endpoint}", stop
+
+
+@contextmanager
+def patch_repair(rng: Random) -> Iterator[None]:
+    """Shorten the leases to fit into a run, and vary the search to cover every strategy."""
+
+    def create_locator(snapshot: SearchSnapshot, **options: Any) -> Locator:
+        return Locator(snapshot, strategy=rng.choice([Strategy.AUTO, Strategy.AUTO, *Strategy]), **options)
+
+    with (
+        patch.multiple(limits, LEASE_SECONDS=6.0, LEASE_WAIT_SECONDS=20.0),
+        patch("antientropy.repair.coordinator.session.Locator", create_locator),
+    ):
+        yield
 
 
 class ShortDelayConfig(KvStoreConfig):

@@ -172,6 +172,9 @@ class FakeRepairService:
     resume_event: asyncio.Event = field(default_factory=asyncio.Event)
     closed: asyncio.Event = field(default_factory=asyncio.Event)
 
+    def clock(self) -> float:
+        return NOW
+
     def add(self, *repairs: RepairInfo) -> None:
         self.repairs.update({repair.repair_id: repair for repair in repairs})
 
@@ -228,6 +231,6 @@ async def serve_repair_admin(
     service: FakeRepairService, scheduler: FakeScheduler | None = None, *registrars: object
 ) -> AsyncIterator[int]:
     """Serve the repair admin API and yield its port. Each of ``registrars`` adds a further service to the server."""
-    admin = RepairAdmin(cast("RepairService", service), cast("RepairScheduler | None", scheduler), clock=lambda: NOW)
+    admin = RepairAdmin(cast("RepairService", service), cast("RepairScheduler | None", scheduler))
     async with serve_admin(None, admin.register, *registrars) as port:
         yield port

@@ -6,8 +6,10 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
+from unittest.mock import patch
 
 import grpc.aio
 
@@ -22,6 +24,8 @@ from antientropy import (
     Row,
     TokenRange,
 )
+from antientropy.core.diff.locator import Locator
+from antientropy.core.modes import Strategy
 from antientropy.testing.transport import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
@@ -204,6 +208,11 @@ async def write_continuously(write: Callable[[], object]) -> AsyncIterator[None]
         yield
     finally:
         writer.cancel()
+
+
+def force_strategy(strategy: Strategy) -> AbstractContextManager[object]:
+    """Return a context in which every repair searches with `strategy`, instead of choosing one itself."""
+    return patch("antientropy.repair.coordinator.session.Locator", partial(Locator, strategy=strategy))
 
 
 async def run_repair(node: Node, options: RepairOptions | None = None) -> list[RepairUpdate]:

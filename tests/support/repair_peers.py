@@ -8,11 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from google.protobuf.message import Message
 from numpy.typing import NDArray
 
+from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
 from antientropy.core.merkle import Root
@@ -24,7 +26,7 @@ from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.client import PeerClient, RetryPolicy, ThrottleFunction
+from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.transport import METHODS, MethodKind
 from antientropy.replica.indexed import Replica
 from antientropy.stores.memory import MemoryRowStore
@@ -42,7 +44,6 @@ CONFIG: dict[str, Any] = {
 }
 #: Endpoints that every node knows as replicas, and in whose name tests send requests.
 COORDINATORS = ("127.0.0.1:9000", "127.0.0.1:9002")
-FAST_RETRY = RetryPolicy(initial_delay_seconds=0.001, delay_seconds_max=0.002)
 
 
 def make_row(number: int, version: int = 1, value: bytes = b"value") -> Row:
@@ -123,6 +124,8 @@ class PeerNetwork:
         self.nodes: list[Node] = []
         self.statistics = RepairStatistics()
         self._session_count = 0
+        self._fast_retries = patch.multiple(limits, RETRY_DELAY_SECONDS=0.001, RETRY_DELAY_SECONDS_MAX=0.002)
+        self._fast_retries.start()
 
     def add_node(
         self,
@@ -178,7 +181,6 @@ class PeerNetwork:
         owner: str = "127.0.0.1:9000",
         token_range: TokenRange = FULL,
         is_alive: Callable[[], bool] = lambda: True,
-        retry: RetryPolicy = FAST_RETRY,
         **config: Any,
     ) -> PeerClient:
         return PeerClient(
@@ -191,12 +193,12 @@ class PeerNetwork:
             config=RepairConfig(**{**CONFIG, **config}),
             statistics=self.statistics,
             random=self.random,
-            retry=retry,
             is_alive=is_alive,
             executor=self.executor,
         )
 
     async def close(self) -> None:
+        self._fast_retries.stop()
         await self.network.close()
         for node in self.nodes:
             await node.service.stop()

@@ -57,9 +57,7 @@ class ShardedCluster:
                 AsyncGossiper(config, transport=MemoryTransport(self.network, config.listen), clock=self.clock.now),
                 self.stores.setdefault(number, MemoryRowStore()),
                 replication_factor=self.replication_factor,
-                config=RepairConfig(
-                    version_at=lambda seconds: int(seconds * 1e6), propagation_delay_seconds=5, vouch_step_seconds=1
-                ),
+                config=RepairConfig(version_at=lambda seconds: int(seconds * 1e6), propagation_delay_seconds=5),
                 schedule=SchedulerSettings(enabled=False),
                 transport=repair_transport.MemoryPeerTransport(self.network, config.listen),
                 random=random.Random(number),

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Seque
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
+from unittest.mock import patch
 
 from repair_cluster import Clock
 
@@ -21,6 +22,7 @@ from antientropy import (
     ReplicatedRange,
     Row,
     TokenRange,
+    limits,
     token_of,
 )
 from antientropy.core.tokens import TOKEN_MAX
@@ -32,7 +34,6 @@ CONFIG = RepairConfig(
     version_at=lambda seconds: int(seconds * 1e6),
     version_time=lambda version: version / 1e6,
     purge_interval_seconds=3_600.0,  # The tests purge explicitly.
-    in_flight_seconds=0.0,
 )
 
 
@@ -232,8 +233,9 @@ async def token_ring(
     """Run a ring with three replicas of each range on the in-memory network."""
     ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas)
     try:
-        await ring.add(node_count)
-        yield ring
+        with patch.object(limits, "IN_FLIGHT_SECONDS", 0.0):
+            await ring.add(node_count)
+            yield ring
     finally:
         for endpoint in list(ring.services):
             await ring.stop(endpoint)

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from antientropy import limits
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
@@ -111,9 +112,8 @@ class RepairCoordinator:
             asyncio.CancelledError: The repair was cancelled.
             StoreError: The local store failed. Rows that were already applied are kept.
         """
-        context = self.context
         try:
-            async with asyncio.timeout(context.config.repair_seconds_max):
+            async with asyncio.timeout(limits.REPAIR_SECONDS_MAX):
                 await self._prepare()
                 await self._repair_unequal_ranges(await self._validate())
             self.progress.finish(*self._summarize_outcome())
@@ -123,9 +123,8 @@ class RepairCoordinator:
             )
             raise
         except TimeoutError:
-            limit_seconds = context.config.repair_seconds_max
             self.progress.finish(
-                RepairState.FAILED, f"Repair failed: it took longer than {limit_seconds:g} s; run it again"
+                RepairState.FAILED, f"Repair failed: it took longer than {limits.REPAIR_SECONDS_MAX:g} s; run it again"
             )
         except Exception as error:
             self.progress.finish(RepairState.FAILED, f"Repair failed: {error}")
@@ -184,7 +183,7 @@ class RepairCoordinator:
     async def _repair_unequal_ranges(self, results: Sequence[ValidatedRange]) -> None:
         """Run a session for each range. A range that another repair holds is tried again after the others.
 
-        A peer that still reports a conflicting lease after ``lease_wait_seconds`` without any progress is skipped, so
+        A peer that still reports a conflicting lease after ``LEASE_WAIT_SECONDS`` without any progress is skipped, so
         that a faulty peer cannot block the repair of the other replicas.
         """
         context, clock = self.context, asyncio.get_running_loop().time
@@ -196,7 +195,7 @@ class RepairCoordinator:
                 await self._repair_range(result)
             except RangeLeasedError as error:
                 reason = f"{error}; wait for that repair to finish, or cancel it"
-                if clock() - progressed_at < context.config.lease_wait_seconds:
+                if clock() - progressed_at < limits.LEASE_WAIT_SECONDS:
                     if not conflict_count:
                         # Two repairs that took their ranges in the same order would conflict in every one of them.
                         context.random.shuffle(queue)

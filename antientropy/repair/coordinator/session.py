@@ -17,6 +17,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from antientropy import limits
 from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
@@ -129,8 +130,8 @@ class RepairSession:
             tuple(self._clients),
             context.options.mode,
             PassLimits(
-                passes_max=config.passes_max,
-                in_flight_seconds=config.in_flight_seconds,
+                passes_max=limits.PASSES_MAX,
+                in_flight_seconds=limits.IN_FLIGHT_SECONDS,
                 version_at=config.version_at,
             ),
             progress.broken_links,
@@ -298,7 +299,7 @@ class RepairSession:
             if now - readiness_wait.reported_at >= REPORT_INTERVAL_SECONDS:
                 readiness_wait.reported_at = now
                 self._progress.report(f"Waiting: {'; '.join(reasons.values())}")
-        if now - readiness_wait.changed_at > self._context.config.not_ready_wait_seconds:
+        if now - readiness_wait.changed_at > limits.NO_PROGRESS_SECONDS_MAX:
             self._stalled_peers.update(reasons)
             for endpoint, reason in reasons.items():
                 self._state_machine.mark_failed(endpoint, f"cannot participate: {reason}")
@@ -408,7 +409,6 @@ class RepairSession:
             return Locator(
                 snapshot,
                 remote_count=result.root_count,
-                strategy=context.options.strategy,
                 with_digests=with_digests,
                 salt=salt,
                 rows_max=self._pass_rows_max,
@@ -439,14 +439,13 @@ class RepairSession:
     def _pass_rows_max(self) -> int:
         """The maximum number of differing rows to find in one pass.
 
-        A normal repair is also limited by ``pass_bytes_max``. Previews and pulls use ``DIFFERENCE_ROWS_MAX`` instead,
+        A normal repair is also limited by ``PASS_BYTES_MAX``. Previews and pulls use ``DIFFERENCE_ROWS_MAX`` instead,
         because they leave differences in place and a second pass would find the same rows again. Skipped rows are
         found again too, so they do not count toward the limit.
         """
-        config = self._context.config
         if self._context.options.mode is not RepairMode.REPAIR:
             return DIFFERENCE_ROWS_MAX
-        rows_max = max(1, min(config.pass_rows_max, config.pass_bytes_max // self._context.average_row_bytes))
+        rows_max = max(1, min(limits.PASS_ROWS_MAX, limits.PASS_BYTES_MAX // self._context.average_row_bytes))
         return rows_max + min(2 * self._state_machine.rows_skipped, DIFFERENCE_ROWS_MAX)
 
     async def _measure_transfers(self, plan: RepairPlan | None) -> bool:
@@ -542,14 +541,14 @@ class RepairSession:
 
     async def _send_heartbeats(self, client: PeerClient) -> None:
         while True:
-            await asyncio.sleep(self._context.config.heartbeat_seconds)
+            await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
             # If the session was lost, the next request will report it.
             with suppress(PeerError):
                 await client.heartbeat()
 
     async def _renew_local_lease(self) -> None:
         while True:
-            await asyncio.sleep(self._context.config.heartbeat_seconds)
+            await asyncio.sleep(limits.LEASE_RENEWAL_SECONDS)
             if not self._context.leases.renew_lease(self._session_id):
                 # The lease expired while this process was stalled. If another repair took it, the peers report that.
                 self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)

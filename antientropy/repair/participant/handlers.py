@@ -30,6 +30,7 @@ from typing import Final
 import grpc
 from google.protobuf.message import Message
 
+from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.diff import locator
 from antientropy.core.diff.messages import LocateRequest
@@ -260,7 +261,7 @@ class PeerService:
             random=random,
             throttle=throttle,
             clock=clock,
-            leases=LeaseTable(config.lease_seconds),
+            leases=LeaseTable(limits.LEASE_SECONDS),
         )
         self._validator = Validator(self._registry)
         self._row_handlers = RowHandlers(self._registry)
@@ -300,7 +301,7 @@ class PeerService:
     # --- lifecycle ---
 
     async def close_expired_sessions(self) -> None:
-        """Close the sessions whose lease has expired. Call this several times per ``lease_seconds``."""
+        """Close the sessions whose lease has expired. Call this several times per ``LEASE_SECONDS``."""
         await self._registry.close_expired()
 
     async def stop(self) -> None:

@@ -15,6 +15,7 @@ import grpc
 import numpy as np
 from numpy.typing import NDArray
 
+from antientropy import limits
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
@@ -297,10 +298,10 @@ class Validator:
         self, session: ParticipantSession, replica: Replica, purge_watermarks: NDArray[np.uint64]
     ) -> ReplicaSnapshot:
         registry = self._registry
-        if registry.snapshot_count + self._pending_snapshot_count >= registry.config.sessions_max:
+        if registry.snapshot_count + self._pending_snapshot_count >= limits.SNAPSHOTS_MAX:
             raise _RequestRejected(
                 pb.Rejection.KIND_BUSY,
-                f"{registry.config.sessions_max} repair sessions are already open on "
+                f"{limits.SNAPSHOTS_MAX} repair sessions are already open on "
                 f"{registry.membership.local_endpoint}; retry when one has finished",
             )
         self._pending_snapshot_count += 1

@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
-from dataclasses import dataclass
 from random import Random
 from typing import Final, TypeVar
 
@@ -21,6 +20,7 @@ import numpy as np
 from google.protobuf.message import Message
 from numpy.typing import NDArray
 
+from antientropy import limits
 from antientropy.config import RepairConfig
 from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.hashing import HASH_VERSION
@@ -52,21 +52,10 @@ def _ignore_progress(rows: int) -> None:
     """Discard a progress report."""
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
-    """The attempt limit and backoff for calls that are interrupted or time out."""
-
-    attempts_max: int = 4
-    """The maximum number of attempts. With a 10 s deadline, an unresponsive peer is marked as failed after 40 s."""
-    initial_delay_seconds: float = 0.1
-    """The delay before the first retry. It doubles with each further retry."""
-    delay_seconds_max: float = 2.0
-    """The upper limit of the delay, which matches the default heartbeat interval."""
-
-    def compute_delay(self, attempt: int, random: Random) -> float:
-        """Return the delay in seconds after the zero-based ``attempt``: 50% to 100% of the exponential backoff."""
-        backoff_seconds: float = min(self.delay_seconds_max, self.initial_delay_seconds * 2**attempt)
-        return backoff_seconds * (0.5 + 0.5 * random.random())
+def compute_retry_delay(attempt: int, random: Random) -> float:
+    """Return the delay in seconds after the zero-based ``attempt``: 50% to 100% of the exponential backoff."""
+    backoff_seconds: float = min(limits.RETRY_DELAY_SECONDS_MAX, limits.RETRY_DELAY_SECONDS * 2**attempt)
+    return backoff_seconds * (0.5 + 0.5 * random.random())
 
 
 class _RetryableError(PeerError):
@@ -91,7 +80,6 @@ class PeerClient:
         statistics: The counters to update. This client increments ``find_bytes``, ``move_bytes`` and ``requests``.
             Several clients may share one object.
         random: The source of jitter for retries.
-        retry: The retry policy. If None, the defaults are used.
         is_alive: A function that returns False once the failure detector considers the peer down. Calls are not
             retried after that.
         throttle: A function that waits until a message of the given size may be sent.
@@ -111,7 +99,6 @@ class PeerClient:
         config: RepairConfig,
         statistics: RepairStatistics,
         random: Random,
-        retry: RetryPolicy | None = None,
         is_alive: Callable[[], bool] = lambda: True,
         throttle: ThrottleFunction = no_throttle,
         trace: Callable[[CallTrace], None] = lambda _trace: None,
@@ -130,7 +117,6 @@ class PeerClient:
         self._config = config
         self._statistics = statistics
         self._random = random
-        self._retry = RetryPolicy() if retry is None else retry
         self._is_alive = is_alive
         self._throttle = throttle
         self._deferred_bytes = 0
@@ -380,7 +366,7 @@ class PeerClient:
         try:
             with self._translate_errors():
                 # The deadline can be this long because a stalled stream is detected separately, below.
-                timeout_seconds = self._config.repair_seconds_max
+                timeout_seconds = limits.REPAIR_SECONDS_MAX
                 push_call = self._connection.request_stream(
                     "Push", generate_requests(), timeout_seconds, timeout_seconds
                 )
@@ -490,7 +476,7 @@ class PeerClient:
         started_at = asyncio.get_running_loop().time()
         find_bytes, row_bytes = request.ByteSize(), 0
         self._record_bytes(find_bytes, 0)
-        timeout_seconds = self._config.repair_seconds_max
+        timeout_seconds = limits.REPAIR_SECONDS_MAX
         # Send reports its progress periodically, so only Fetch needs heartbeats to tell a slow peer from a dead one.
         needs_heartbeats = method == "Fetch"
         stream = self._connection.response_stream(
@@ -536,7 +522,7 @@ class PeerClient:
             The result of ``step``.
 
         Raises:
-            CallError: The peer is down or unreachable, or there was no progress for ``not_ready_wait_seconds``.
+            CallError: The peer is down or unreachable, or there was no progress for ``NO_PROGRESS_SECONDS_MAX``.
         """
         clock = asyncio.get_running_loop().time
         task = asyncio.ensure_future(step)
@@ -545,7 +531,7 @@ class PeerClient:
             while not (await asyncio.wait({task}, timeout=self._config.rpc_timeout_seconds / 2))[0]:
                 if get_rows_sent() != last_rows_sent:
                     last_rows_sent, last_progress_at = get_rows_sent(), clock()
-                if not self._is_alive() or clock() - last_progress_at >= self._config.not_ready_wait_seconds:
+                if not self._is_alive() or clock() - last_progress_at >= limits.NO_PROGRESS_SECONDS_MAX:
                     detail = f"the row stream made no progress for {clock() - last_progress_at:.3g} s"
                     raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, detail)
                 heartbeat = pb.HeartbeatRequest(session=self.session)
@@ -564,10 +550,10 @@ class PeerClient:
         Raises:
             PeerError: No attempts are left, or the peer is down.
         """
-        if attempt + 1 >= self._retry.attempts_max or not self._is_alive():
+        if attempt + 1 >= limits.CALL_ATTEMPTS_MAX or not self._is_alive():
             self.is_unresponsive = True
             raise PeerError(self.endpoint, error.detail) from error
-        await asyncio.sleep(self._retry.compute_delay(attempt, self._random))
+        await asyncio.sleep(compute_retry_delay(attempt, self._random))
         return attempt + 1
 
     @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
@@ -13,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from antientropy import RangeSummary, RepairScheduler, ReplicatedRange, SchedulerSettings, TokenRange
+from antientropy import RangeSummary, RepairScheduler, ReplicatedRange, TokenRange
 from antientropy.repair.history import (
     RepairedRange,
     RepairHistory,
@@ -106,7 +107,8 @@ def count_lines() -> Iterator[list[int]]:
 async def count_work(range_count: int) -> int:
     with count_lines() as count:
         node: Any = Node(range_count, tuple("abcdef"))
-        scheduler = RepairScheduler(node, SchedulerSettings(), node)
+        node.membership, node.metrics, node.clock = node, None, time.time
+        scheduler = RepairScheduler(node)
         for _ in range(2):
             await asyncio.wait_for(scheduler._update_schedule(), 100)
         assert len(scheduler.annotate(await node.summarize("kv"))) == len(scheduler.status().ranges) == range_count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import patch
 
 import pytest
 from repair_cluster import Cluster, Store, make_rows, memory_cluster, run_repair, wait_until, write_continuously
@@ -15,6 +16,7 @@ from antientropy import (
     RepairState,
     Row,
     TokenRange,
+    limits,
 )
 from antientropy.core import tombstones
 from antientropy.core.tokens import TOKEN_MAX
@@ -202,6 +204,7 @@ class BusyStore(MemoryRowStore):
         return super().read(on_open)
 
 
+@patch.object(limits, "IN_FLIGHT_SECONDS", 0.0)
 async def test_rows_replace_purgeable_tombstones_during_concurrent_writes() -> None:
     """A tombstone below the purge watermark is hidden from peers and must not be mistaken for a concurrent write."""
     stores = (BusyStore(), MemoryRowStore())
@@ -216,7 +219,7 @@ async def test_rows_replace_purgeable_tombstones_during_concurrent_writes() -> N
             tombstones.PURGE_WATERMARK_KEY, tombstones.encode_versions(tombstones.uniform_versions(10))
         )
     async with memory_cluster(
-        *stores, config=RepairConfig(version_at=version_at, purge_interval_seconds=1_000.0, in_flight_seconds=0.0)
+        *stores, config=RepairConfig(version_at=version_at, purge_interval_seconds=1_000.0)
     ) as cluster:
         await run_repair(cluster[0])
         assert [row and row.value for row in stores[0].get_many(keys)] == [b"rewritten"] * len(keys)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from repair_cluster import Cluster, RingMembership, diverge, make_rows, memory_cluster, run_repair, wait_until
+from repair_cluster import Cluster, diverge, make_rows, memory_cluster, run_repair, wait_until
 
 from antientropy import (
     ConfigError,
@@ -29,6 +29,7 @@ from peerkit.rpc.fake_network import Fault, FaultKind
 
 LOW, HIGH = TokenRange(0, TOKEN_MAX // 2), TokenRange(TOKEN_MAX // 2 + 1, TOKEN_MAX)
 HOUR_SECONDS = 3600.0
+SCHEDULE = "antientropy.core.schedule"
 
 
 @pytest.mark.parametrize(
@@ -58,8 +59,8 @@ def test_window_contains_expected_times_of_day(
         ({"windows": ("25:00-06:00",)}, "0 to 23"),
         ({"windows": ("06:00-06:00",)}, "is empty"),
         ({"windows": ("22:00-06:00",)}, "86400"),
-        ({"period_seconds": 0}, "period_seconds .* got 0"),
-        ({"initial_delay_seconds": float("nan")}, "initial_delay_seconds .* got nan"),
+        ({"period_seconds": 0}, "period_seconds"),
+        ({"period_seconds": float("nan")}, "period_seconds"),
     ],
 )
 def test_invalid_settings_are_rejected(options: dict[str, object], expected_error: str) -> None:
@@ -73,15 +74,19 @@ def make_planned_range(
     return RangeState(keyspace, token_range, frozenset("ab"), repaired_at, dead)
 
 
-def make_schedule(**settings: float) -> RepairSchedule:
-    return RepairSchedule(SchedulerSettings(initial_delay_seconds=0, **settings), 1_000.0)  # type: ignore[arg-type]
+def make_schedule(period_seconds: float = HOUR_SECONDS) -> RepairSchedule:
+    return RepairSchedule(SchedulerSettings(period_seconds=period_seconds), 1_000.0)
 
 
-def test_no_range_is_due_before_initial_delay() -> None:
-    schedule = RepairSchedule(SchedulerSettings(initial_delay_seconds=60), 1_000.0, phase=0.0)
+@pytest.mark.parametrize(("period_seconds", "delay_seconds", "check_seconds"), [(HOUR_SECONDS, 60, 30), (50, 5, 5)])
+def test_initial_delay_and_checks_fit_into_the_period(
+    period_seconds: float, delay_seconds: float, check_seconds: float
+) -> None:
+    schedule = RepairSchedule(SchedulerSettings(period_seconds=period_seconds), 1_000.0, phase=0.0)
+    assert schedule.check_interval_seconds == check_seconds
     schedule.observe([make_planned_range()], 1_000.0)
-    assert schedule.get_due_ranges(1_059.0) == []
-    assert schedule.get_due_ranges(1_060.0) == schedule.ranges
+    assert schedule.get_due_ranges(999.0 + delay_seconds) == []
+    assert schedule.get_due_ranges(1_000.0 + delay_seconds) == schedule.ranges
 
 
 def test_ranges_become_due_together_late_in_their_period() -> None:
@@ -109,8 +114,9 @@ def test_range_with_down_replica_waits_and_eventually_stalls() -> None:
     assert [schedule.is_stalled(entry, 1_101.0) for entry in schedule.ranges] == [True, True]
 
 
+@patch.multiple(SCHEDULE, INITIAL_DELAY_SECONDS=0, RETRY_SECONDS=10, RETRY_SECONDS_MAX=30)
 def test_retry_backoff_grows_until_a_repair_succeeds() -> None:
-    schedule = make_schedule(retry_seconds=10, retry_seconds_max=30)
+    schedule = make_schedule()
     schedule.observe([make_planned_range()], 1_000.0)
     for pause_seconds in (10, 20, 30, 30):
         [failed_range] = schedule.get_due_ranges(1_000.0)
@@ -125,7 +131,7 @@ def test_retry_backoff_grows_until_a_repair_succeeds() -> None:
 
 
 def test_backward_clock_jump_does_not_delay_repairs() -> None:
-    schedule = RepairSchedule(SchedulerSettings(period_seconds=100, initial_delay_seconds=0), 1e6)
+    schedule = RepairSchedule(SchedulerSettings(period_seconds=100), 1e6)
     schedule.observe([make_planned_range(LOW, 1e6), make_planned_range(HIGH)], 1e6)
     schedule.record_failure(schedule.ranges[1], 1e6, "no")
     schedule.observe([make_planned_range(LOW, 1e6), make_planned_range(HIGH)], 1_000.0)
@@ -143,7 +149,7 @@ def test_range_is_repaired_within_its_period_and_window(
 ) -> None:
     start_hour, length = window
     text = f"{start_hour:02}:00-{(start_hour + length) % 24:02}:00"
-    settings = SchedulerSettings(period_seconds=days * DAY_SECONDS, windows=(text,), initial_delay_seconds=0)
+    settings = SchedulerSettings(period_seconds=days * DAY_SECONDS, windows=(text,))
     schedule = RepairSchedule(settings, 1e9, phase)
     now, last = 1e9, None
     for _ in range(5):
@@ -159,8 +165,14 @@ def test_range_is_repaired_within_its_period_and_window(
 # --- running scheduler ---
 
 
+@pytest.fixture
+def short_delays() -> Iterator[None]:
+    with patch.multiple(SCHEDULE, INITIAL_DELAY_SECONDS=0, CHECK_INTERVAL_SECONDS=0.02, RETRY_SECONDS=0.01):
+        yield
+
+
 @asynccontextmanager
-async def scheduled_cluster(tmp_path: Path, **settings: float) -> AsyncIterator[tuple[Cluster, list[RepairScheduler]]]:
+async def scheduled_cluster(tmp_path: Path) -> AsyncIterator[tuple[Cluster, list[RepairScheduler]]]:
     stores = [MemoryRowStore() for _ in range(2)]
     for store in stores:
         store.apply(make_rows(200))
@@ -168,7 +180,7 @@ async def scheduled_cluster(tmp_path: Path, **settings: float) -> AsyncIterator[
     async with memory_cluster(*stores, config=lambda number: RepairConfig(data_dir=tmp_path / str(number))) as cluster:
         replicas = tuple(cluster.ring.endpoints)
         cluster.ring.parts = [ReplicatedRange(part, replicas, replicas[n]) for n, part in enumerate((LOW, HIGH))]
-        schedulers = [make_scheduler(cluster, number, **settings) for number in range(2)]
+        schedulers = [RepairScheduler(cluster[number].service) for number in range(2)]
         try:
             yield cluster, schedulers
         finally:
@@ -176,19 +188,8 @@ async def scheduled_cluster(tmp_path: Path, **settings: float) -> AsyncIterator[
                 await scheduler.stop()
 
 
-def make_scheduler(cluster: Cluster, number: int, **settings: float) -> RepairScheduler:
-    fast_settings = {"initial_delay_seconds": 0, "check_interval_seconds": 0.02, "retry_seconds": 0.01} | settings
-    return RepairScheduler(
-        cluster[number].service,
-        SchedulerSettings(**fast_settings),  # type: ignore[arg-type] # the keys are field names
-        RingMembership(cluster[number].endpoint, cluster.ring),
-        random=random.Random(number),
-        clock=cluster.clock,
-    )
-
-
 async def test_schedule_reflects_repairs_by_other_nodes(tmp_path: Path) -> None:
-    async with scheduled_cluster(tmp_path, initial_delay_seconds=HOUR_SECONDS) as (cluster, schedulers):
+    async with scheduled_cluster(tmp_path) as (cluster, schedulers):
         await schedulers[0].start()
         last = (await run_repair(cluster[1]))[-1]
         assert last.state is RepairState.COMPLETED
@@ -197,6 +198,7 @@ async def test_schedule_reflects_repairs_by_other_nodes(tmp_path: Path) -> None:
         assert planned_range.repaired_at is not None
 
 
+@pytest.mark.usefixtures("short_delays")
 async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
         for scheduler in schedulers:
@@ -210,7 +212,7 @@ async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(t
         )
         await schedulers[0].stop()
         await cluster.restart(0)
-        restarted = make_scheduler(cluster, 0)
+        restarted = RepairScheduler(cluster[0].service)
         await restarted.start()
         await wait_until(lambda: len(restarted.status().ranges) > 0)
         assert restarted.status().ranges[0].due_at > cluster.clock() + 1_000
@@ -218,6 +220,7 @@ async def test_nodes_repair_their_primary_ranges_and_schedule_survives_restart(t
         assert len(await cluster[0].service.history()) == 1
 
 
+@pytest.mark.usefixtures("short_delays")
 async def test_failed_repair_is_reported_and_retried(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
         cluster.network.kill(cluster[1].endpoint)
@@ -232,8 +235,10 @@ async def test_failed_repair_is_reported_and_retried(tmp_path: Path) -> None:
         assert schedulers[0].status().ranges[0].failures == 0
 
 
+@patch("antientropy.repair.scheduler.SCHEDULED_REPAIR_SECONDS_MAX", 0.3)
+@pytest.mark.usefixtures("short_delays")
 async def test_timed_out_or_stopped_repair_releases_resources(tmp_path: Path) -> None:
-    async with scheduled_cluster(tmp_path, repair_seconds_max=0.3) as (cluster, schedulers):
+    async with scheduled_cluster(tmp_path) as (cluster, schedulers):
         cluster.network.faults = lambda crossing: Fault(FaultKind.DELAY, 30.0) if crossing.method == "Locate" else None
         await schedulers[0].start()
         await wait_until(
@@ -246,6 +251,7 @@ async def test_timed_out_or_stopped_repair_releases_resources(tmp_path: Path) ->
         assert {entry.state for entry in await cluster[0].service.history()} == {RepairState.CANCELLED}
 
 
+@pytest.mark.usefixtures("short_delays")
 async def test_paused_or_disabled_scheduler_starts_no_repair(tmp_path: Path) -> None:
     async with scheduled_cluster(tmp_path) as (cluster, schedulers):
         schedulers[0].pause()
@@ -256,17 +262,18 @@ async def test_paused_or_disabled_scheduler_starts_no_repair(tmp_path: Path) -> 
         assert await cluster[0].service.history() == []
         schedulers[0].resume()
         await wait_until(lambda: schedulers[0].status().ranges[0].repaired_at is not None)
-        disabled_scheduler = make_scheduler(cluster, 1, enabled=False)
+        disabled_scheduler = RepairScheduler(cluster[1].service, SchedulerSettings(enabled=False))
         await disabled_scheduler.start()
         assert disabled_scheduler.status().stopped
         assert not disabled_scheduler.is_running
 
 
+@pytest.mark.usefixtures("short_delays")
 async def test_range_with_a_single_replica_is_repaired() -> None:
     store = MemoryRowStore()
     store.apply(make_rows(10))
     async with memory_cluster(store) as cluster:
-        scheduler = make_scheduler(cluster, 0)
+        scheduler = RepairScheduler(cluster[0].service)
         await scheduler.start()
         try:
             await wait_until(lambda: any(entry.repaired_at is not None for entry in scheduler.status().ranges))

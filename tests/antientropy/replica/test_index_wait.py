@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import aclosing
+from unittest.mock import patch
 
 import pytest
 from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
-from antientropy import MemoryRowStore, RepairConfig, RepairState, StoreError
+from antientropy import MemoryRowStore, RepairState, StoreError, limits
 from antientropy.repair.coordinator import session
 from antientropy.repair.participant import validation
 from antientropy.stores.memory import MemoryReader
@@ -38,10 +39,11 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REPORT_INTERVAL_SECONDS", 0.0)
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.4)
 async def test_coordinator_waits_while_index_build_makes_progress() -> None:
     remote = BlockedStore()
     remote.apply(make_rows(100))
-    async with memory_cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+    async with memory_cluster(MemoryRowStore(), remote) as nodes:
         replica = nodes[1].service._replicas["kv"]
 
         def advance(crossing: Crossing) -> None:
@@ -57,9 +59,10 @@ async def test_coordinator_waits_while_index_build_makes_progress() -> None:
         assert sum("%" in update.message and "n1:1" in update.message for update in updates) > 3
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.4)
 async def test_stalled_or_failed_index_build_fails_the_repair_and_is_retried() -> None:
     remote = BlockedStore()
-    async with memory_cluster(MemoryRowStore(), remote, config=RepairConfig(not_ready_wait_seconds=0.4)) as nodes:
+    async with memory_cluster(MemoryRowStore(), remote) as nodes:
         updates = await run_repair(nodes[0])
         assert updates[-1].state is RepairState.FAILED
         assert "index" in join_messages(updates)

@@ -86,8 +86,8 @@ def test_store_with_a_fence_is_not_new(store: MemoryRowStore, watermarks: Waterm
 def test_creation_version_follows_the_configuration(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
     initialize_watermarks(watermarks, RepairConfig(), 1000)
     assert (read_bucket(store), compute_repair_version(RepairConfig(), 1000)) == ((0, 0, 0), 0)
-    config = RepairConfig(version_at=int, propagation_delay_seconds=100, vouch_step_seconds=7)
-    for now, expected in [(1000, 896), (2000, 896)]:
+    config = RepairConfig(version_at=int, propagation_delay_seconds=420)
+    for now, expected in [(1000, 574), (2000, 574)]:  # The step is a sixtieth of the delay.
         initialize_watermarks(watermarks, config, now)
         assert read_bucket(store) == (expected, 0, 0)
 

@@ -18,7 +18,6 @@ EPOCH_SECONDS = 1_799_999_000
 CONFIG = RepairConfig(
     purge_interval_seconds=0.05,
     propagation_delay_seconds=0.0,
-    vouch_step_seconds=1.0,
     version_at=lambda seconds: max(0, int((seconds - EPOCH_SECONDS) * 1_000)),
     version_time=lambda version: EPOCH_SECONDS + version / 1_000,
 )

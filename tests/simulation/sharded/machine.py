@@ -39,15 +39,9 @@ _REPAIR_CONFIG: Final = RepairConfig(
     bytes_per_second=None,
     rpc_timeout_seconds=4.0,
     scrub_period_seconds=0.0,
-    lease_seconds=9.0,
-    heartbeat_seconds=3.0,
-    lease_wait_seconds=10.0,
-    # A stream that has lost a message stalls for this long, because the simulated network does not retransmit it.
-    not_ready_wait_seconds=30.0,
     version_at=version_at,
     propagation_delay_seconds=PROPAGATION_DELAY_SECONDS,
     purge_interval_seconds=8.0,
-    vouch_step_seconds=1.0,
 )
 
 

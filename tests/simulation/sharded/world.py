@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode
+from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode, limits
 from antientropy.cluster.admin import JOINING_KEY
 from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.core.hashing import token_of
@@ -67,10 +67,6 @@ class ShardedWorld(World):
         self._schedule = SchedulerSettings(
             enabled=bool(period_seconds),
             period_seconds=period_seconds or 1.0,
-            initial_delay_seconds=8.0,
-            check_interval_seconds=10.0,
-            retry_seconds=10.0,
-            retry_seconds_max=20.0,
         )
 
     def add_machine(self) -> ShardedMachine:
@@ -242,6 +238,12 @@ class ShardedWorld(World):
             return tuple(owners[partition - partition % self._block_size] for partition in range(PARTITIONS))
 
         with ExitStack() as stack:
+            stack.enter_context(
+                patch.multiple(limits, LEASE_SECONDS=9.0, LEASE_RENEWAL_SECONDS=3.0, LEASE_WAIT_SECONDS=10.0)
+            )
+            # A stream that has lost a message stalls for this long, because the simulated network does not retransmit.
+            stack.enter_context(patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0))
+            stack.enter_context(patch.multiple("antientropy.core.schedule", RETRY_SECONDS=10.0, RETRY_SECONDS_MAX=20.0))
             stack.enter_context(patch("antientropy.core.roster.assign_owners", assign_blocks))
             stack.enter_context(patch.object(RepairCoordinator, "run", run_and_check))
             stack.enter_context(patch("antientropy.repair.service.Replica", SynchronousReplica))

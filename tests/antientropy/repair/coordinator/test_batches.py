@@ -13,7 +13,7 @@ from antientropy import MemoryRowStore, RepairConfig, RepairState, ReplicatedRan
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 
-CONFIG = RepairConfig(version_at=int, version_time=float, in_flight_seconds=0.0, purge_interval_seconds=3_600.0)
+CONFIG = RepairConfig(version_at=int, version_time=float, purge_interval_seconds=3_600.0)
 Entry = pb.ValidateResponse.Range
 
 

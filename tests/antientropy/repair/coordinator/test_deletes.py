@@ -13,6 +13,7 @@ import random
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -28,6 +29,7 @@ from antientropy import (
     ReplicatedRange,
     Row,
     TokenRange,
+    limits,
 )
 from antientropy.core import tombstones
 from antientropy.core.tokens import bucket_of
@@ -53,13 +55,16 @@ CONFIG = RepairConfig(
     version_at=version_at,
     version_time=lambda version: (version >> 16) / 1_000,
     propagation_delay_seconds=DELAY_SECONDS,
-    vouch_step_seconds=1.0,
     # Tests purge explicitly, so keep the background purge from running at arbitrary times.
     purge_interval_seconds=3_600.0,
-    in_flight_seconds=0.0,
-    lease_wait_seconds=5.0,
     rpc_timeout_seconds=2.0,
 )
+
+
+@pytest.fixture(autouse=True)
+def shorten_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "IN_FLIGHT_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "LEASE_WAIT_SECONDS", 5.0)
 
 
 def copy_store(store: MemoryRowStore, *, with_watermarks: bool = True) -> MemoryRowStore:
@@ -381,10 +386,10 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", range(scale_for_soak(2)))
+@patch.object(limits, "IN_FLIGHT_SECONDS", 0.01)
 async def test_random_histories_never_resurrect_rows(seed: int) -> None:
     rng = random.Random(seed)
-    config = replace(CONFIG, in_flight_seconds=0.01)
-    async with memory_cluster(*[MemoryRowStore() for _ in ALL_NODES], config=config) as cluster:
+    async with memory_cluster(*[MemoryRowStore() for _ in ALL_NODES], config=CONFIG) as cluster:
         scenario = Scenario(cluster, rng)
         for _ in range(40):
             await apply_random_step(scenario, rng)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import numpy as np
@@ -28,6 +29,7 @@ from repair_peers import (
     wait_until,
 )
 
+from antientropy import limits
 from antientropy.core import hashing
 from antientropy.core.diff.locator import Locator
 from antientropy.core.diff.messages import LocateRequest, RowsRequest
@@ -36,7 +38,7 @@ from antientropy.core.rows import Row
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.client import PeerClient, RetryPolicy
+from antientropy.repair.rpc.client import PeerClient, compute_retry_delay
 from antientropy.repair.rpc.codec import OpenSession
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import ReplicaSnapshot
@@ -45,8 +47,7 @@ from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, FaultKind
 
-SHORT_TIMEOUTS: dict[str, Any] = {"rpc_timeout_seconds": 0.1, "not_ready_wait_seconds": 0.2}
-MANY_RETRIES = RetryPolicy(30, 0.001, 0.002)
+SHORT_TIMEOUTS: dict[str, Any] = {"rpc_timeout_seconds": 0.1}
 
 
 @pytest.fixture
@@ -107,6 +108,8 @@ METHODS = ["Compare", "Locate", "Push", "Fetch"]
 @pytest.mark.parametrize("is_request", [True, False], ids=["request", "response"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("kind", [FaultKind.DROP, FaultKind.DELAY, FaultKind.REPEAT])
+@patch.object(limits, "CALL_ATTEMPTS_MAX", 30)
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_session_succeeds_despite_any_single_fault(
     peers: PeerNetwork, kind: FaultKind, method: str, is_request: bool
 ) -> None:
@@ -114,7 +117,7 @@ async def test_session_succeeds_despite_any_single_fault(
     local = peers.add_node(common + [make_row(number) for number in range(1_000, 1_050)])
     remote = peers.add_node(common + [make_row(number) for number in range(2_000, 2_050)] + [make_tombstone(5, 9)])
     peers.network.faults = MessageFault(kind, method, is_request, seconds=0.02)
-    client = peers.make_client(remote, retry=MANY_RETRIES, **SHORT_TIMEOUTS)
+    client = peers.make_client(remote, **SHORT_TIMEOUTS)
     await run_session(client, local)
     assert local.rows() == remote.rows()
     assert (remote.service.session_count, remote.service.snapshot_count, client.is_session_open) == (0, 0, False)
@@ -126,6 +129,7 @@ async def test_session_succeeds_despite_any_single_fault(
 # --- interrupted transfers ---
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +145,7 @@ async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
     assert client.request_count >= 1 + 7
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_interrupted_fetch_resumes_without_duplicate_rows(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +161,7 @@ async def test_interrupted_fetch_resumes_without_duplicate_rows(
     assert client.request_count == 3
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_source_retries_push_to_target_within_one_send_call(peers: PeerNetwork) -> None:
     rows = sort_by_token([make_row(number) for number in range(50)])
     source, target = peers.add_node(rows, **SHORT_TIMEOUTS), peers.add_node()
@@ -250,6 +256,7 @@ async def test_out_of_order_compare_is_rejected(peers: PeerNetwork) -> None:
     assert remote.service.session_count == 1
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_final_compare_can_be_retried_after_its_response_is_lost(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1), make_row(2)])
     client = peers.make_client(remote, **SHORT_TIMEOUTS)
@@ -263,14 +270,15 @@ async def test_final_compare_can_be_retried_after_its_response_is_lost(peers: Pe
 # --- retries ---
 
 
+@patch.object(limits, "CALL_ATTEMPTS_MAX", 5)
 async def test_retries_are_bounded_and_use_exponential_backoff_with_jitter(peers: PeerNetwork) -> None:
-    policy = RetryPolicy(attempts_max=5, initial_delay_seconds=1.0, delay_seconds_max=4.0)
     for attempt, delay_max in enumerate((1, 2, 4, 4)):
-        delays = {policy.compute_delay(attempt, Random(seed)) for seed in range(20)}
+        with patch.multiple(limits, RETRY_DELAY_SECONDS=1.0, RETRY_DELAY_SECONDS_MAX=4.0):
+            delays = {compute_retry_delay(attempt, Random(seed)) for seed in range(20)}
         assert len(delays) > 10
         assert all(delay_max / 2 <= delay <= delay_max for delay in delays)
     remote = peers.add_node([make_row(1)])
-    client = peers.make_client(remote, retry=RetryPolicy(5, 0.001, 0.002))
+    client = peers.make_client(remote)
     peers.network.kill(remote.endpoint)
     with pytest.raises(PeerError, match="cannot be reached"):
         await client.compare(EMPTY_ROOT)
@@ -335,9 +343,11 @@ async def test_retried_first_compare_opens_session_when_original_call_is_cancell
     assert remote.service.session_count == remote.service.snapshot_count == 1
 
 
+@patch.object(limits, "CALL_ATTEMPTS_MAX", 10)
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_session_is_closed_even_if_its_opening_was_never_acknowledged(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
-    client = peers.make_client(remote, retry=RetryPolicy(10, 0.001, 0.002), **SHORT_TIMEOUTS)
+    client = peers.make_client(remote, **SHORT_TIMEOUTS)
     peers.network.faults = MessageFault(FaultKind.DROP, "Compare", is_request=False, times=100)
     with pytest.raises(PeerError, match="in time"):
         await client.compare(EMPTY_ROOT)

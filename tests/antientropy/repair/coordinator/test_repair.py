@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from effort import scale_for_soak
@@ -22,6 +23,7 @@ from repair_cluster import (
     collect_updates,
     count_differences,
     diverge,
+    force_strategy,
     grpc_cluster,
     join_messages,
     make_rows,
@@ -45,11 +47,12 @@ from antientropy import (
     ReplicatedRange,
     Row,
     StoreFullError,
-    Strategy,
     TokenRange,
     UnknownKeyspaceError,
+    limits,
 )
 from antientropy.core import hashing, tombstones
+from antientropy.core.modes import Strategy
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.limits import DETAIL_LINES_MAX
 from antientropy.repair.rpc import codec
@@ -84,7 +87,8 @@ async def test_replicas_converge_and_only_differing_rows_are_streamed(replicas: 
     diverge(stores, replicas, 400)
     async with memory_cluster(*stores) as cluster:
         differing, copies = count_differences(cluster.nodes)
-        last = (await run_repair(cluster[0], RepairOptions(strategy=strategy)))[-1]
+        with force_strategy(strategy):
+            last = (await run_repair(cluster[0]))[-1]
         assert (last.state, last.progress) == (RepairState.COMPLETED, 1.0)
         statistics = last.statistics
         assert (statistics.rows_differing, statistics.rows_moved, statistics.rows_optimal) == (
@@ -147,23 +151,24 @@ def test_any_strategy_converges_with_concurrent_writes(seed: int, strategy: Stra
     diverge(stores, rng.randrange(10**6), rng.randrange(100), keys=300)
 
     async def run() -> None:
-        async with memory_cluster(*stores, config=RepairConfig(in_flight_seconds=0.01)) as cluster:
+        async with memory_cluster(*stores) as cluster:
 
             def write(_crossing: Crossing) -> None:
                 if rng.random() < 0.2:
                     diverge(stores, rng.randrange(10**6), rng.randrange(1, 4), keys=300)
 
             cluster.network.faults = write
-            updates = await run_repair(cluster[rng.randrange(replicas)], RepairOptions(strategy=strategy))
+            updates = await run_repair(cluster[rng.randrange(replicas)])
             assert updates[-1].state is RepairState.COMPLETED, join_messages(updates)
             cluster.network.faults = lambda _crossing: None
             _, copies = count_differences(cluster.nodes)
-            last = (await run_repair(cluster[0], RepairOptions(strategy=strategy)))[-1]
+            last = (await run_repair(cluster[0]))[-1]
             assert cluster.is_converged()
             assert last.statistics.rows_moved == last.statistics.rows_optimal == copies
             assert cluster.count_resources() == 0
 
-    asyncio.run(run())
+    with force_strategy(strategy):
+        asyncio.run(run())
 
 
 async def test_rows_are_rerouted_around_broken_link() -> None:
@@ -268,11 +273,12 @@ def small_row_lists(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_row_lists")
+@patch.object(limits, "PASS_ROWS_MAX", 400)
 async def test_large_difference_is_repaired_in_several_passes() -> None:
     stores = make_stores(3, 0)
     for number, store in enumerate(stores):
         store.apply(make_rows(2_000, start=number * 1_000))
-    async with memory_cluster(*stores, config=RepairConfig(pass_rows_max=400)) as cluster:
+    async with memory_cluster(*stores) as cluster:
         _, copies = count_differences(cluster.nodes)
         updates = await run_repair(cluster[0])
         last = updates[-1]
@@ -330,9 +336,10 @@ async def test_detail_messages_are_capped_when_repairing_many_ranges() -> None:
 
 @pytest.mark.parametrize(("ahead_seconds", "in_flight_seconds"), [(0, 0.05), (10_000, 30)])
 async def test_row_is_streamed_once_old_enough_or_if_dated_far_in_the_future(
-    ahead_seconds: float, in_flight_seconds: float
+    ahead_seconds: float, in_flight_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = RepairConfig(version_at=version_at, version_time=version_time, in_flight_seconds=in_flight_seconds)
+    monkeypatch.setattr(limits, "IN_FLIGHT_SECONDS", in_flight_seconds)
+    config = RepairConfig(version_at=version_at, version_time=version_time)
     stores = make_stores(2)
     async with memory_cluster(*stores, config=config) as cluster:
         # Versions have millisecond resolution. Backdate the row so that it is older than the start of the repair.
@@ -342,8 +349,9 @@ async def test_row_is_streamed_once_old_enough_or_if_dated_far_in_the_future(
 
 
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
+@patch.object(limits, "IN_FLIGHT_SECONDS", 0.05)
 async def test_continuous_writes_neither_block_repair_nor_count_as_differences(mode: RepairMode) -> None:
-    config = RepairConfig(version_at=version_at, version_time=version_time, in_flight_seconds=0.05)
+    config = RepairConfig(version_at=version_at, version_time=version_time)
     stores = make_stores(2)
     async with memory_cluster(*stores, config=config) as cluster:
         written: list[Row] = []
@@ -368,7 +376,7 @@ async def test_repair_loses_no_concurrent_writes(tmp_path: Path) -> None:
     newest: dict[bytes, int] = {}
     stop = threading.Event()
     rng = random.Random(7)
-    config = RepairConfig(in_flight_seconds=0.01)
+    config = RepairConfig()
 
     def write() -> None:
         version = 10
@@ -658,7 +666,7 @@ async def test_repair_fails_after_rebuild_if_peer_discards_rows() -> None:
 
     local, remote = MemoryRowStore(), DiscardingStore()
     local.apply(make_rows(10))
-    async with memory_cluster(local, remote, config=RepairConfig()) as cluster:
+    async with memory_cluster(local, remote) as cluster:
         updates = await run_repair(cluster[0])
         assert updates[-1].state is RepairState.FAILED
         assert "rebuilding the index" in join_messages(updates)
@@ -679,11 +687,12 @@ async def test_drifted_index_is_rebuilt_and_repair_completes() -> None:
         assert updates[-1].statistics.rows_moved == 0
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.3)
 async def test_wait_for_peer_index_rebuild_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stores = make_stores(2, 10)
-    async with memory_cluster(*stores, config=RepairConfig(not_ready_wait_seconds=0.3)) as cluster:
+    async with memory_cluster(*stores) as cluster:
         failed_rebuild: Future[None] = Future()
         failed_rebuild.set_exception(StoreFullError("no space left"))
         monkeypatch.setattr(cluster[1].service._replicas["kv"], "rebuild", lambda _epoch: failed_rebuild)
@@ -693,10 +702,11 @@ async def test_wait_for_peer_index_rebuild_times_out(
         assert cluster.count_resources() == 0
 
 
+@patch.object(limits, "PASS_ROWS_MAX", 200)
 async def test_ring_change_during_repair_marks_nothing_as_repaired() -> None:
     stores = make_stores(3, 0)
     stores[0].apply(make_rows(2_000))
-    async with memory_cluster(*stores, config=RepairConfig(pass_rows_max=200)) as cluster:
+    async with memory_cluster(*stores) as cluster:
         endpoints = cluster.ring.endpoints
         pushes = 0
 
@@ -735,6 +745,7 @@ async def test_replica_that_applies_rows_slowly_does_not_time_out() -> None:
         assert cluster.is_converged()
 
 
+@patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
 async def test_replica_that_makes_no_progress_times_out() -> None:
     class StuckStore(MemoryRowStore):
         def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
@@ -744,7 +755,7 @@ async def test_replica_that_makes_no_progress_times_out() -> None:
     resume = threading.Event()
     local, remote = MemoryRowStore(), StuckStore()
     local.apply(make_rows(10))
-    config = RepairConfig(rpc_timeout_seconds=0.1, not_ready_wait_seconds=0.2)
+    config = RepairConfig(rpc_timeout_seconds=0.1)
     async with grpc_cluster(local, remote, config=config) as cluster:
         updates = await run_repair(cluster[0])
         resume.set()
@@ -755,10 +766,11 @@ async def test_replica_that_makes_no_progress_times_out() -> None:
 # --- concurrent repairs ---
 
 
+@patch.object(limits, "LEASE_WAIT_SECONDS", 0.3)
 async def test_node_rejects_overlapping_repair_but_allows_disjoint_one() -> None:
     stores = make_stores(2, 100)
     stores[1].apply(make_rows(100, version=2))
-    async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.3)) as cluster:
+    async with memory_cluster(*stores) as cluster:
         reached, resume = asyncio.Event(), asyncio.Event()
         block_first_request(cluster, "Locate", reached, resume)
         first = asyncio.create_task(run_repair(cluster[0], RepairOptions(token_ranges=(TokenRange(0, 2**63 - 1),))))
@@ -806,10 +818,11 @@ async def test_competing_coordinators_back_off_and_all_succeed() -> None:
         assert cluster.count_resources() == 0
 
 
+@patch.object(limits, "LEASE_WAIT_SECONDS", 0.0)
 async def test_lease_wait_timeout_names_the_other_coordinator() -> None:
     stores = make_stores(2)
     stores[0].apply(make_rows(10, version=2))
-    async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0)) as cluster:
+    async with memory_cluster(*stores) as cluster:
         reached, resume = asyncio.Event(), asyncio.Event()
         block_first_request(cluster, "Locate", reached, resume)
         first = asyncio.create_task(run_repair(cluster[0]))
@@ -846,6 +859,7 @@ def make_epoch_response(epoch: int) -> pb.CompareResponse:
         (lambda _: make_epoch_response(2**20), "violated the protocol"),
     ],
 )
+@patch.object(limits, "LEASE_WAIT_SECONDS", 0.0)
 async def test_misbehaving_replica_is_skipped_and_reported(
     make_response: Callable[[int], pb.CompareResponse], expected_text: str
 ) -> None:
@@ -855,7 +869,7 @@ async def test_misbehaving_replica_is_skipped_and_reported(
     for store in stores:
         for key in (tombstones.WRITE_FENCE_KEY, tombstones.REPAIRED_WATERMARK_KEY):
             store.write_metadata(key, tombstones.encode_versions(tombstones.uniform_versions(2**20)))
-    async with memory_cluster(*stores, config=RepairConfig(lease_wait_seconds=0.0, version_at=version_at)) as cluster:
+    async with memory_cluster(*stores, config=RepairConfig(version_at=version_at)) as cluster:
         original_unary, request_count = cluster[2].service.peer_service.unary, 0
 
         async def misleading_unary(method: str, request: Message, caller: str) -> Message:
@@ -888,10 +902,12 @@ async def test_replica_without_a_history_rejects_a_harmful_purge_claim(row_count
         assert cluster[0].rows() == cluster[1].rows()
 
 
+@patch.object(limits, "LEASE_SECONDS", 3.0)
+@patch.object(limits, "LEASE_RENEWAL_SECONDS", 0.25)
 async def test_heartbeats_keep_session_alive_during_slow_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     stores = make_stores(2)
     stores[1].apply(make_rows(10, version=2))
-    config = RepairConfig(lease_seconds=3.0, heartbeat_seconds=0.25)
+    config = RepairConfig()
     async with memory_cluster(*stores, config=config) as cluster:
         original_apply = stores[0].apply
         heartbeats = 0
@@ -944,7 +960,7 @@ def test_fixed_membership_contains_local_node_and_peers() -> None:
 
 def test_config_reports_all_invalid_settings_together() -> None:
     with pytest.raises(ConfigError) as caught:
-        RepairConfig(rpc_timeout_seconds=0, sessions_max=-1, in_flight_seconds=-1, heartbeat_seconds=9)
+        RepairConfig(rpc_timeout_seconds=0, bytes_per_second=0, propagation_delay_seconds=-1, scrub_period_seconds=-1)
     assert len(caught.value.problems) == 4
     assert "rpc_timeout_seconds" in str(caught.value)
-    assert "heartbeat_seconds" in str(caught.value)
+    assert "scrub_period_seconds" in str(caught.value)

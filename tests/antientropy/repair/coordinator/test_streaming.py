@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -38,6 +39,7 @@ from antientropy import (
     RowRejectedError,
     StoreFullError,
     Throttle,
+    limits,
 )
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
 from antientropy.core.skipped_rows import SkippedRows
@@ -125,10 +127,11 @@ async def test_preview_reports_a_row_that_cannot_be_sent(source: int) -> None:
     assert [preview.rows for preview in last.previews] == [len(ROWS)]
 
 
+@patch.object(limits, "PASS_ROWS_MAX", 20)
 async def test_more_bad_rows_than_fit_into_a_pass_are_counted_and_block_nothing() -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[1].apply([*ROWS, *make_rows(600, value=bytes(20), start=100)])
-    async with memory_cluster(*stores, config=RepairConfig(row_bytes_max=10, pass_rows_max=20)) as cluster:
+    async with memory_cluster(*stores, config=RepairConfig(row_bytes_max=10)) as cluster:
         updates = await run_repair(cluster[0])
     assert read_keys(stores[0]) == {row.key for row in ROWS}
     assert f"{600 - SKIPPED_ROWS_LISTED_MAX} more rows" in join_messages(updates)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -25,6 +26,7 @@ from repair_peers import (
     wait_until,
 )
 
+from antientropy import limits
 from antientropy.core import tombstones
 from antientropy.core.diff.locator import Locator
 from antientropy.core.merkle import EMPTY_ROOT
@@ -136,8 +138,9 @@ async def test_node_rejects_other_coordinators_while_it_holds_lease(peers: PeerN
     assert not (await peers.make_client(remote).compare(EMPTY_ROOT)).rejection
 
 
+@patch.object(limits, "LEASE_SECONDS", 0.05)
 async def test_unresponsive_coordinator_loses_lease_and_snapshot(peers: PeerNetwork) -> None:
-    remote = peers.add_node([make_row(1)], lease_seconds=0.05, heartbeat_seconds=0.01)
+    remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote)
     await client.compare(EMPTY_ROOT)
     assert remote.service.snapshot_count == 1
@@ -179,8 +182,9 @@ async def test_restarted_coordinator_supersedes_its_earlier_session(peers: PeerN
     assert await fetch_rows(new_client, [make_row(1).token]) == [make_row(1)]
 
 
-async def test_snapshots_are_limited_by_sessions_max(peers: PeerNetwork) -> None:
-    remote = peers.add_node([make_row(number) for number in range(100)], sessions_max=1)
+@patch.object(limits, "SNAPSHOTS_MAX", 1)
+async def test_snapshots_are_limited(peers: PeerNetwork) -> None:
+    remote = peers.add_node([make_row(number) for number in range(100)])
     first = peers.make_client(remote, token_range=LOWER_HALF)
     await first.compare(EMPTY_ROOT)
     other = peers.make_client(remote, token_range=TokenRange(LOWER_HALF.last + 1, FULL.last), owner="127.0.0.1:9002")

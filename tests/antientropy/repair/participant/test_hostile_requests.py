@@ -8,7 +8,7 @@ import grpc
 import numpy as np
 import pytest
 from google.protobuf.message import Message
-from repair_peers import FAST_RETRY, FULL, PeerNetwork, make_compare_request, make_row, send_raw_request
+from repair_peers import FULL, PeerNetwork, make_compare_request, make_row, send_raw_request
 
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import HASH_VERSION
@@ -161,7 +161,6 @@ async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetw
         config=RepairConfig(rpc_timeout_seconds=5),
         statistics=statistics,
         random=peers.random,
-        retry=FAST_RETRY,
         executor=peers.executor,
     )
     try:

@@ -7,9 +7,10 @@ import math
 import random
 
 import pytest
-from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
+from repair_cluster import force_strategy, join_messages, make_rows, memory_cluster, run_repair
 
-from antientropy import MemoryRowStore, RepairConfig, RepairOptions, RepairState, Strategy
+from antientropy import MemoryRowStore, RepairConfig, RepairState
+from antientropy.core.modes import Strategy
 from antientropy.errors import ConfigError, RepairRequestError
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.rpc.throttle import BURST_SECONDS, Throttle
@@ -154,7 +155,8 @@ async def test_diff_traffic_is_throttled_on_both_sides() -> None:
         store.apply(make_rows(20_000))
     stores[1].apply(make_rows(1, version=2))
     async with memory_cluster(*stores) as cluster:
-        statistics = (await run_repair(cluster[0], RepairOptions(strategy=Strategy.ROWS)))[-1].statistics
+        with force_strategy(Strategy.ROWS):
+            statistics = (await run_repair(cluster[0]))[-1].statistics
         assert statistics.find_bytes > 100_000
         for node in cluster.nodes:
             throttled_bytes = dict(node.service.metrics.snapshot())["antientropy_throttled_bytes_total"]
@@ -171,6 +173,7 @@ async def test_low_limit_on_participant_does_not_time_out_diff() -> None:
     config = RepairConfig(rpc_timeout_seconds=2.0)
     async with memory_cluster(*stores, config=config) as cluster:
         cluster[1].service.throttle.set_limit(100_000)
-        last = (await run_repair(cluster[0], RepairOptions(strategy=Strategy.ROWS)))[-1]
+        with force_strategy(Strategy.ROWS):
+            last = (await run_repair(cluster[0]))[-1]
         assert last.state is RepairState.COMPLETED, last.message
         assert cluster.is_converged()
