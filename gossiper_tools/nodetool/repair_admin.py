@@ -64,15 +64,11 @@ def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -
     group=repair_admin,
     name="list",
 )
-@click.option("-a", "--all", "include_finished", is_flag=True, help="Include recently finished repairs.")
-def list_command(options: Options, *, include_finished: bool) -> None:
+def list_command(options: Options) -> None:
     """List the repairs in progress."""
     with connect(options) as node:
         response = node.call_repair("ListRepairs")
-        repairs = list(response.repairs)
-        if include_finished:
-            repairs += node.call_repair("ListHistory", limit=HISTORY_LIMIT_DEFAULT).repairs
-    _show_repairs(options, repairs, response.now)
+    _show_repairs(options, response.repairs, response.now)
 
 
 @node_command(
@@ -94,21 +90,16 @@ def history(options: Options, *, limit: int) -> None:
 
 @node_command("nodetool repair_admin cancel 47249135", "nodetool repair_admin cancel --all", group=repair_admin)
 @click.argument("repair_id", required=False, default="")
-@click.option(
-    "-s", "--session", "repair_id_option", default="", metavar="ID", help="Same as REPAIR_ID, as in Cassandra."
-)
 @click.option("-a", "--all", "cancel_all", is_flag=True, help="Cancel all repairs in progress.")
-@click.option("-f", "--force", is_flag=True, hidden=True, expose_value=False)
-def cancel(options: Options, *, repair_id: str, repair_id_option: str, cancel_all: bool) -> None:
+def cancel(options: Options, *, repair_id: str, cancel_all: bool) -> None:
     """Cancel one repair or all repairs.
 
     Rows that were already streamed are kept, so the next repair only handles the rest.
     """  # noqa: DOC501 - This docstring is the --help text.
-    requested_id = repair_id or repair_id_option
-    if bool(requested_id) == cancel_all or (repair_id and repair_id_option):
+    if bool(repair_id) == cancel_all:
         raise click.UsageError("specify either one repair ID or --all", click.get_current_context())
     with connect(options) as node:
-        cancelled_repairs = node.call_repair("CancelRepairs", repair_id=requested_id, all=not requested_id).cancelled
+        cancelled_repairs = node.call_repair("CancelRepairs", repair_id=repair_id, all=cancel_all).cancelled
     lines = [
         f"Cancelled {format_short_id(repair)} "
         f"({escape_unprintable(repair.keyspace)}, at {format_percent(repair.progress)})"

@@ -71,7 +71,7 @@ def make_service_with_repairs() -> FakeRepairService:
 async def test_repairs_are_listed(run: Run) -> None:
     async with serve_repair_admin(make_service_with_repairs()) as port:
         active = await run(port, "list")
-        full_listing = await run(port, "list", "--all")
+        history = await run(port, "history")
     ports = "127.0.0.1:7000,127.0.0.1:7001"
     numbers = "600            1,200          12.06 KiB      127.0.0.1:7000"
     assert (active.status, active.err) == (0, "")
@@ -84,9 +84,9 @@ async def test_repairs_are_listed(run: Run) -> None:
         f"47251111  kv        comparing  99%   25 h ago   1.2 s  {numbers}  {ports}",
         f"47249135  kv        streaming  43%   4 min ago  1.2 s  {numbers}  {ports},127.0.0.1:7002",
     ]
-    assert full_listing.out.splitlines()[3].startswith("aaaaaaaa  kv        partial    100%  60 min ago  1.2 s")
-    assert [">=" in line for line in full_listing.out.splitlines()[1:4]] == [False, False, True]
-    assert full_listing.out.splitlines()[4:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
+    assert history.out.splitlines()[1].startswith("aaaaaaaa  kv        partial  100%  60 min ago  1.2 s")
+    assert ">=" in history.out.splitlines()[1]
+    assert history.out.splitlines()[2:] == ["", "aaaaaaaa: 127.0.0.1:7002 is down"]
 
 
 @pytest.mark.usefixtures("narrow_terminal")
@@ -117,12 +117,10 @@ async def test_tables_fit_80_columns(run: Run) -> None:
 
 async def test_no_repairs(run: Run) -> None:
     async with serve_repair_admin(FakeRepairService()) as port:
-        results = [
-            await run(port, *arguments) for arguments in (["list"], ["list", "-a"], ["history"], ["cancel", "--all"])
-        ]
+        results = [await run(port, *arguments) for arguments in (["list"], ["history"], ["cancel", "--all"])]
         json_result = await run(port, "list", "--output", "json")
         assert await run(port, "summarize") == CommandResult(0, "no stats\n", "")
-    assert results == [CommandResult(0, "no repairs\n", "")] * 4
+    assert results == [CommandResult(0, "no repairs\n", "")] * 3
     assert json_result.json == {"repairs": []}
 
 
@@ -180,11 +178,10 @@ async def test_list_distinguishes_repairs_of_the_same_keyspace(run: Run, monkeyp
         make_repair_info("f" * 36, RepairState.COMPLETED, restricted=True, started_at=NOW - 99_999),
     )
     async with serve_repair_admin(service) as port:
-        result = await run(port, "list", "-a")
+        active, finished = [(await run(port, name)).out.splitlines() for name in ("list", "history")]
         monkeypatch.setattr(repair_report, "get_terminal_width", lambda _stream: 80)
-        narrow_results = [await run(port, *arguments) for arguments in (["list", "-a"], ["history"])]
-    lines = result.out.splitlines()
-    assert [re.split("  +", line)[2:4] for line in lines[:7]] == [
+        narrow_results = [await run(port, name) for name in ("list", "history")]
+    assert [re.split("  +", line)[2:4] for line in active[:3] + finished[1:5]] == [
         ["tokens", "state"],
         ["all tokens", "preview comparing"],
         ["3000000000000000-3fffffffffffffff", "streaming*"],
@@ -193,12 +190,12 @@ async def test_list_distinguishes_repairs_of_the_same_keyspace(run: Run, monkeyp
         ["all tokens", "preview"],
         ["all tokens", "completed*"],
     ]
-    blank, note = lines[7:]
+    blank, note = finished[5:]
     assert (blank, note[:2]) == ("", "* ")
     assert "--force" in note
     for narrow_result in narrow_results:
         assert max(map(len, narrow_result.out.splitlines())) <= 80, narrow_result.out
-        assert re.search(r"(?m)^dddddddd +kv +00\.\.-80\.\. +completed ", narrow_result.out)
+    assert re.search(r"(?m)^dddddddd +kv +00\.\.-80\.\. +completed ", narrow_results[1].out)
 
 
 async def test_history_shows_why_a_repair_was_incomplete(run: Run) -> None:
@@ -216,7 +213,7 @@ async def test_history_shows_why_a_repair_was_incomplete(run: Run) -> None:
 async def test_repairs_are_cancelled(run: Run) -> None:
     service = make_service_with_repairs()
     async with serve_repair_admin(service) as port:
-        by_prefix = await run(port, "cancel", "47249", "--force")
+        by_prefix = await run(port, "cancel", "47249")
         remaining = await run(port, "cancel", "--all", "--output", "json")
         invalid_usage = await run(port, "cancel", "4", "--all")
     assert by_prefix == CommandResult(0, "Cancelled 47249135 (kv, at 43%)\n", "")

@@ -118,7 +118,6 @@ def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
         (["help", "repair", "more"], ["subcommands", "nodetool repair --help"]),
         (["repair_admin", "cancel"], ["--all", "nodetool repair_admin cancel --help"]),
         (["repair_admin", "cancel", "47", "--all"], ["one repair"]),
-        (["repair_admin", "cancel", "47", "-s", "48"], ["one repair"]),
         (["repair_admin", "throttle", "--bytes-per-second", "fast"], ["'fast'", "16MiB"]),
         (["repair", "-st", "zz"], ["'zz'", "hexadecimal"]),
     ],
