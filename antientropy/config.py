@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from antientropy.errors import ConfigError
-from antientropy.limits import SCRUB_PERIOD_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
+from antientropy.limits import SCRUB_PERIOD_SECONDS
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
 from peerkit.tls.identity import find_role_errors
 
@@ -29,9 +29,6 @@ class RepairConfig:
         rpc_timeout_seconds: The deadline for a call, and for each message of a stream. If it is too short, a peer that
             is computing a large tree or waiting for its disk is treated as failed. If it is too long, repairs are slow
             to detect a stalled peer.
-        row_bytes_max: The maximum size of a value that this node sends or accepts in a repair, up to 3 MiB. A larger
-            row is skipped and reported by key, and the repair is only partially completed. Use the same limit on all
-            nodes, and pass it to the built-in stores as ``value_bytes_max``.
         bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
             1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up, and below 32 KiB
             the transfer of large rows times out. The limit can be changed while the service is running.
@@ -66,7 +63,6 @@ class RepairConfig:
     """
 
     rpc_timeout_seconds: float = 10.0
-    row_bytes_max: int = VALUE_BYTES_MAX
     bytes_per_second: float | None = 64 * 1024 * 1024
     data_dir: Path | None = None
     version_at: Callable[[float], int] | None = None
@@ -107,8 +103,6 @@ class RepairConfig:
             problems.append(
                 f"bytes_per_second must be greater than 0, or None for no limit, got {self.bytes_per_second}"
             )
-        if not 0 < self.row_bytes_max <= VALUE_BYTES_CEILING:
-            problems.append(f"row_bytes_max must be between 1 and {VALUE_BYTES_CEILING}, got {self.row_bytes_max}")
         problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
         if problems:
             raise ConfigError(problems)

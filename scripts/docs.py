@@ -67,10 +67,10 @@ API_PAGES: Final = {
     },
     "antientropy": {
         "Nodes": "ShardedNode ReplicaNode HandoffStatus",
-        "Rows and stores": "Row LmdbRowStore MemoryRowStore TokenRange token_of partition_of",
+        "Rows and stores": "Row LmdbRowStore MemoryRowStore TokenRange token_of",
         "Repair": "RepairService RepairOptions RepairConfig RepairUpdate RepairState RepairStatistics RepairMode "
         "RepairScheduler SchedulerSettings FixedMembership Membership ReplicatedRange",
-        "Custom stores": "BaseRowStore BaseRowReader StoreTransaction RowHeader RowStore RowReader",
+        "Custom stores": "RowStore RowReader StoreTransaction RowHeader",
         "Networking": "new_server listen Channels RepairAdmin",
     },
     "antientropy.testing": {"Store tests": "StoreContract"},
@@ -84,6 +84,7 @@ _GOSSIPER_METHODS: Final = (
     "run_while_leader report_higher_token set_health broadcast wait_settled leave drain"
 )
 _STORE_METHODS: Final = "get get_many apply scan close"
+_INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed|transaction_id"
 _CLUSTER_METHODS: Final = "start_node converged wait_until stop kill restart partition heal"
 #: The methods that a class lists first. Its other methods follow in the order of the source.
 LEADING_METHODS: Final = {
@@ -108,10 +109,13 @@ INTERNAL_MEMBERS: Final = {
     "MemoryTransport": "start|send|watch|send_heartbeat|disconnect|stop",
     "VirtualEventLoop": "advance_time|create_task|shutdown_default_executor",
     "Channels": "enforce_revocations",
-    "HashTree": "node_hashes|counts|edges|copy_range|trim",
     "RepairAdmin": r"[A-Z]\w+",
-    "RepairMetrics": "increment|set|add_source|record_repair",
-    "RepairScheduler": "annotate",
+    "RepairScheduler": "annotate|refresh|status|pause|resume",
+    "RepairService": "keyspaces|describe|active_repairs|history|summarize|cancel|"
+    "membership|transport|random|clock|throttle",
+    "RowStore": "purge|subscribe|set_commit_hook|write_metadata",
+    "LmdbRowStore": _INTERNAL_STORE_MEMBERS,
+    "MemoryRowStore": _INTERNAL_STORE_MEMBERS,
     "ShardedNode": "is_member_alive|roster",
     "StoreContract": r"test_\w+",
     "KvStoreNode": "handle_command|check_leave|check_remove|list_absent_members|remove_absent_member|stop_serving",

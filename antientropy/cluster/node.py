@@ -55,7 +55,7 @@ class ReplicaNode:
 
     Args:
         gossiper: A gossiper that has not been started.
-        store: The local rows, or a :class:`~antientropy.Replica` that wraps them.
+        store: The local rows.
         membership: The source of replica placement. Its endpoints are those of the gossipers.
         keyspace: The name of the store in ``nodetool``. It must be the same on all nodes.
         config: The repair settings. The history is kept in the gossiper's data directory unless ``data_dir`` is set.

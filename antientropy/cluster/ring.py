@@ -33,7 +33,8 @@ from antientropy.core.tombstones import Buckets
 from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.replica.indexed import in_thread
-from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowStore
+from antientropy.stores.base import RowStore
+from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, Status
 from peerkit.tasks import shield_quietly

@@ -104,13 +104,6 @@ class RowDigests:
         tokens: The token of each row. Shape (n,), dtype uint64.
         versions: The version of each row. Shape (n,), dtype uint64.
         digests: The high and low halves of each row's digest. Shape (n, 2), dtype uint64.
-
-    Example:
-        >>> from antientropy import Row, RowDigests
-        >>> row = Row(b"user:7", version=1, value=b"Ada")
-        >>> columns = RowDigests.from_lists([row.token], [row.version], [row.digest])
-        >>> columns.digests.shape
-        (1, 2)
     """
 
     tokens: NDArray[np.uint64]
@@ -196,13 +189,6 @@ class Changes:
         versions: The version of each row. Shape (n,), dtype uint64.
         digests: The high and low halves of each row's digest. Shape (n, 2), dtype uint64.
         signs: +1 for an added row and -1 for a removed row. Shape (n,), dtype int8.
-
-    Example:
-        >>> from antientropy import Changes, Row
-        >>> old, new = Row(b"user:7", 1, b"Ada"), Row(b"user:7", 2, b"Grace")
-        >>> changes = Changes.from_lists([old.token, new.token], [1, 2], [old.digest, new.digest], [-1, 1])
-        >>> len(changes)
-        2
     """
 
     tokens: NDArray[np.uint64]

@@ -15,7 +15,7 @@ class SkippedRow:
     key: bytes
     """The key, or empty bytes if the row is unreadable."""
     reason: str
-    """A printable predicate, such as "has 700,000 bytes, more than row_bytes_max (524,288)"."""
+    """A printable predicate, such as "has 700,000 bytes, more than value_bytes_max (524,288)"."""
 
     def describe(self, endpoint: str) -> str:
         """Return a clause that names the row, the replica `endpoint` that skipped it, and the reason."""

@@ -29,7 +29,6 @@ from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.replica.watermarks import initialize_watermarks
-from antientropy.stores.base import as_quarantining_store, as_scrubbing_reader
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -256,20 +255,17 @@ def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
     rows_read, corrupt_keys = 0, list[bytes]()
     reader = replica.store.read()
     try:
-        verifier = as_scrubbing_reader(reader)
-        for batch in () if verifier is None else verifier.scrub(node_range(BUCKET_LEVEL, bucket)):
+        for batch in reader.scrub(node_range(BUCKET_LEVEL, bucket)):
             rows_read += batch.rows
             corrupt_keys += batch.corrupt_ids
     finally:
         reader.close()
-    store = as_quarantining_store(replica.store)
-    if corrupt_keys and store is not None:
-        quarantined_count = store.quarantine(corrupt_keys)
+    if corrupt_keys and (quarantined_count := replica.store.quarantine(corrupt_keys)):
         logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", quarantined_count)
     elif corrupt_keys:
         logger.warning(
-            "scrub: found %d corrupt rows, such as %r, but the store cannot quarantine them; "
-            "repairs that read them will fail",
+            "scrub: found %d corrupt rows, such as %r, but the store did not quarantine them; "
+            "repairs skip them until they are overwritten",
             len(corrupt_keys),
             corrupt_keys[0],
         )

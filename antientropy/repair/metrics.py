@@ -69,13 +69,6 @@ class RepairMetrics(Metrics):
 
     A service creates its own instance, :attr:`RepairService.metrics`. To export it, register it as a collector with
     ``prometheus_client.REGISTRY.register``.
-
-    Example:
-        >>> from antientropy import RepairMetrics, RepairState, RepairStatistics
-        >>> metrics = RepairMetrics()
-        >>> metrics.record_repair("orders", RepairState.COMPLETED, RepairStatistics(rows_moved=3))
-        >>> metrics.value("antientropy_rows_moved_total", keyspace="orders")
-        3
     """
 
     def __init__(self) -> None:

@@ -69,18 +69,16 @@ class RepairService:
     the service has stopped.
 
     Args:
-        stores: The store of each keyspace, or a :class:`Replica` that wraps it.
+        stores: The store of each keyspace.
         membership: The source of replica placement and liveness information.
         config: The settings. If None, the defaults are used.
-        transport: The transport for calls to peers. If None, gRPC is used.
-        random: The source of randomness for backoff, repair IDs and session IDs.
+        transport: A replacement for the gRPC transport, for tests.
+        random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
 
     Attributes:
         config: The settings.
         metrics: The counters of this service.
-        transport: The transport for calls to peers.
-        throttle: The bandwidth limiter that all repairs on this node share.
 
     Raises:
         ConfigError: The TLS files that ``config`` names cannot be loaded.
@@ -224,11 +222,6 @@ class RepairService:
     def keyspaces(self) -> tuple[str, ...]:
         """The names of the keyspaces that this service serves."""
         return tuple(self._replicas)
-
-    @property
-    def session_count(self) -> int:
-        """The number of sessions that peers currently have open on this node."""
-        return self.peer_service.session_count
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe this node's replica of a keyspace, waiting for its index to be built if necessary.

@@ -259,8 +259,8 @@ class Replica:
     """A row store together with an index that is kept up to date as the store changes.
 
     The index consists of a hash tree and sketches. :class:`~antientropy.RepairService` creates a replica for each store
-    that it is given, so construct one only to choose the tree depth or the epoch, or to read roots directly. The class
-    is thread-safe. Its methods may block, so asyncio code should call them in a worker thread.
+    that it is given. A test may give it a replica instead, to choose the tree depth or the epoch. The class is
+    thread-safe. Its methods may block, so asyncio code should call them in a worker thread.
 
     Args:
         store: The store to index. The caller remains responsible for closing it.
@@ -270,14 +270,6 @@ class Replica:
 
     Attributes:
         build_progress: The completed fraction of the current or most recent index build, from 0 to 1.
-
-    Example:
-        >>> from antientropy import MemoryRowStore, Replica, Row, TokenRange
-        >>> store = MemoryRowStore()
-        >>> with Replica(store) as replica:
-        ...     _ = store.apply([Row(b"order:1", 1, b"paid"), Row(b"order:2", 1, b"open")])
-        ...     replica.root(TokenRange.full()).count
-        2
     """
 
     def __init__(self, store: RowStore, *, tree_depth: int | None = None, epoch: int | None = None) -> None:

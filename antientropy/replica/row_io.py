@@ -19,8 +19,8 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import is_row_expired, zero_versions
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
-from antientropy.limits import CHUNK_BYTES_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import RowStore, as_quarantining_store, as_scrubbing_reader, check_row
+from antientropy.limits import CHUNK_BYTES_MAX
+from antientropy.stores.base import RowStore, check_row
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -36,7 +36,6 @@ def read_rows(
     tokens: Sequence[int],
     skipped: SkippedRows,
     purge_watermarks: NDArray[np.uint64] | None = None,
-    row_bytes_max: int = VALUE_BYTES_MAX,
 ) -> Iterator[Row]:
     """Read the current rows at the given tokens. No reader is open while the caller holds a row.
 
@@ -48,7 +47,6 @@ def read_rows(
         tokens: The tokens in ascending order.
         skipped: The collection that receives the rows that are too large, invalid, or corrupt and not quarantined.
         purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are omitted.
-        row_bytes_max: The maximum size of a value, in bytes.
 
     Yields:
         The rows that can be sent, in token order.
@@ -59,7 +57,7 @@ def read_rows(
     watermarks = (zero_versions() if purge_watermarks is None else purge_watermarks).tolist()
     for page in _read_pages(store, tokens, skipped):
         for row in page:
-            if problem := _find_problem(row, row_bytes_max):
+            if problem := _find_problem(row, store.value_bytes_max):
                 skipped.add(row.token, row.key, problem)
             elif not is_row_expired(row, watermarks):
                 yield row
@@ -100,27 +98,25 @@ def _read_page(store: RowStore, tokens: Sequence[int]) -> tuple[list[Row], int]:
 
 
 def _quarantine(store: RowStore, token: int) -> bool:
-    """Quarantine the corrupt rows at ``token``, and return whether the store was able to."""
+    """Quarantine the corrupt rows at ``token``, and return False if the store failed."""
     with closing(store.read()) as reader:
-        quarantining_store, scrubbing_reader = as_quarantining_store(store), as_scrubbing_reader(reader)
-        if quarantining_store is None or scrubbing_reader is None:
-            return False
-        row_ids = [row_id for batch in scrubbing_reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
+        row_ids = [row_id for batch in reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
     try:
-        count = quarantining_store.quarantine(row_ids)
+        count = store.quarantine(row_ids)
     except StoreClosedError:
         raise
     except StoreError as error:
         logger.warning("failed to quarantine the damaged row at token %d: %s", token, error)
         return False
-    logger.warning("quarantined %d damaged rows; the next repair restores them if another replica has them", count)
+    if count:
+        logger.warning("quarantined %d damaged rows; the next repair restores them if another replica has them", count)
     return True
 
 
-def apply_rows(store: RowStore, rows: Sequence[Row], skipped: SkippedRows, row_bytes_max: int) -> int:
+def apply_rows(store: RowStore, rows: Sequence[Row], skipped: SkippedRows) -> int:
     """Store rows that another replica sent.
 
-    Rows that exceed ``row_bytes_max`` or that the store rejects are added to ``skipped``, and the others are stored.
+    Rows that are too large or that the store rejects are added to ``skipped``, and the others are stored.
 
     Returns:
         The number of rows that changed the store.
@@ -130,8 +126,8 @@ def apply_rows(store: RowStore, rows: Sequence[Row], skipped: SkippedRows, row_b
     """
     accepted_rows = []
     for row in rows:
-        if len(row.value) > row_bytes_max:
-            skipped.add(row.token, row.key, _find_problem(row, row_bytes_max))
+        if len(row.value) > store.value_bytes_max:
+            skipped.add(row.token, row.key, _find_problem(row, store.value_bytes_max))
         else:
             accepted_rows.append(row)
     return _apply_or_split(store, accepted_rows, skipped) if accepted_rows else 0
@@ -148,12 +144,12 @@ def _apply_or_split(store: RowStore, rows: Sequence[Row], skipped: SkippedRows) 
     return _apply_or_split(store, rows[:middle], skipped) + _apply_or_split(store, rows[middle:], skipped)
 
 
-def _find_problem(row: Row, row_bytes_max: int) -> str:
+def _find_problem(row: Row, value_bytes_max: int) -> str:
     """Return the reason why ``row`` cannot be streamed, or an empty string if it can."""
-    if len(row.value) > row_bytes_max:
-        return f"has {len(row.value):,} bytes, more than row_bytes_max ({row_bytes_max:,})"
+    if len(row.value) > value_bytes_max:
+        return f"has {len(row.value):,} bytes, more than value_bytes_max ({value_bytes_max:,})"
     try:
-        check_row(row, row_bytes_max)
+        check_row(row, value_bytes_max)
     except RowRejectedError as error:
         return f"cannot be sent: {error}"
     return ""

@@ -1,182 +1,366 @@
-"""The protocols that a store must implement to be repaired, and helpers for implementing them.
+"""The base classes of all row stores, which implement the rules of a store on top of a few storage primitives.
 
-A store does not need to know about the hash tree or the sketches. :class:`antientropy.Replica` maintains them from the
-changes that the store reports.
+:class:`RowStore` validates rows, selects winners, enforces the watermarks, purges, drops ranges and reports changes.
+:class:`RowReader` splits scans into chunks and verifies rows. A subclass only stores and finds rows. It knows nothing
+of the hash tree or the sketches, which :mod:`antientropy.replica.indexed` maintains from the reported changes.
 """
 
 from __future__ import annotations
 
+import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Final, Protocol, cast
+from contextlib import AbstractContextManager
+from functools import cached_property
+from itertools import islice, takewhile
+from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.rows import Changes, Row, RowDigests
-from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS, TokenRange
-from antientropy.core.tombstones import (
-    PURGE_WATERMARK_KEY,
-    WRITE_FENCE_KEY,
-    decode_versions,
-    encode_versions,
-    get_watermark,
-    is_below,
-    merge_versions,
-)
-from antientropy.errors import RowRejectedError, StoreError
+from antientropy.core.tokens import TokenRange
+from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
+    DIGESTS_PER_CHUNK_MAX,
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
     METADATA_NAME_BYTES_MAX,
+    VALUE_BYTES_CEILING,
     VALUE_BYTES_MAX,
     VERSION_MAX,
 )
+from antientropy.stores.enforcement import EnforcedWatermarks
+from antientropy.stores.write_lock import ROWS_PER_SLICE, FairWriteLock
 
-CLOSED_BUCKETS_KEY: Final = "closed"
-"""The metadata entry that lists the buckets in which a store accepts only repair writes.
+#: The number of tombstones that a purge may examine in one transaction, as a multiple of the number that it may remove.
+_PURGE_SCAN_FACTOR: Final = 4
 
-Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
-"""
-
-_BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
-
-ChangeListener = Callable[[Changes], None]
-"""A callback that receives the changes of each commit. See :meth:`RowStore.subscribe` for its contract."""
+Item = TypeVar("Item")
 
 
-def _do_nothing() -> None:
-    return None
+class RowHeader(NamedTuple):
+    """Everything that a store keeps about a row apart from its value.
 
+    Args:
+        token: The token of the key, from 0 to 2**64 - 1.
+        key: The key of the row.
+        version: The version of the row, from 0 to 2**64 - 1.
+        digest: The 16-byte digest that the row had when it was written.
 
-class RowReader(Protocol):
-    """A snapshot of a store's rows. Close it promptly, because it may prevent the store from reusing old pages.
-
-    A reader is used by one thread at a time, but not always by the same thread. Callers may abandon its iterators.
+    Example:
+        >>> from antientropy import Row, RowHeader
+        >>> row = Row(b"user:7", 2, b"", deleted=True)
+        >>> RowHeader(row.token, row.key, row.version, row.digest).deleted
+        True
     """
 
-    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Read the digests of all rows in the given ranges, without reading values if possible.
+    token: int
+    key: bytes
+    version: int
+    digest: bytes
 
-        Args:
-            ranges: Ascending, disjoint token ranges.
-
-        Yields:
-            Chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` rows in token order. Rows that share a token may come in any order,
-            as long as that order is consistent.
-
-        Raises:
-            StoreClosedError: The reader or the store has been closed.
-            StoreCorruptError: The token, version or digest of a row cannot be read.
-        """
-        ...
-
-    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """Read the rows at the given tokens, and verify each against its digest.
-
-        Args:
-            tokens: Tokens in ascending order.
-
-        Yields:
-            The rows in token order. A token may have no row, or several if keys collide.
-
-        Raises:
-            StoreClosedError: The reader or the store has been closed.
-            StoreCorruptError: A row does not match its digest. All rows before it have been yielded.
-        """
-        ...
-
-    def tombstones(self, before_version: int) -> Iterator[RowDigests]:
-        """Read the digests of old tombstones.
-
-        This must not scan all rows, so a store should index its tombstones by version.
-
-        Args:
-            before_version: Only tombstones with a lower version are included.
-
-        Yields:
-            Chunks of 1 to ``DIGESTS_PER_CHUNK_MAX`` tombstones, in any order.
-        """
-        ...
-
-    def close(self) -> None:
-        """Release the reader, after waiting for any read in another thread. Closing it again has no effect."""
-        ...
+    @property
+    def deleted(self) -> bool:
+        """True if the row is a tombstone, which is the first bit of its digest."""
+        return self.digest[0] >= 0x80
 
 
-class RowStore(Protocol):
-    """A set of rows with at most one row per key.
+class StoreTransaction(Protocol):
+    """The storage primitives that :class:`RowStore` uses within one write transaction.
 
-    Implementations must be thread-safe. Their methods may block, because the library calls them from worker threads.
-    :class:`~antientropy.BaseRowStore` implements the rules below on top of a few storage primitives. Use
-    :class:`antientropy.testing.StoreContract` to test an implementation.
+    Only one transaction is open at a time. It must see its own writes. The caller may abandon an iterator, and never
+    resumes one after a write.
     """
 
-    def read(self, on_open: Callable[[], None] = _do_nothing) -> RowReader:
-        """Open a snapshot of the current rows.
+    def get_header(self, token: int, key: bytes) -> RowHeader | None:
+        """Look up the header of a row.
 
         Args:
-            on_open: A callback that must be called once, atomically with taking the snapshot. The snapshot must contain
-                exactly the changes that were reported to the listener before the call. The callback returns quickly and
-                does not call the store.
+            token: The token of the key.
+            key: The row key.
 
         Returns:
-            A reader, which the caller must close.
+            The header, or None if the key is not stored.
         """
         ...
+
+    def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
+        """List the rows in a range.
+
+        Args:
+            token_range: The range to list.
+
+        Returns:
+            The headers of the rows and tombstones, in token order.
+        """
+        ...
+
+    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
+        """List tombstones, without scanning all rows.
+
+        Args:
+            after: If given, only tombstones with a higher ``(version, token)`` are listed.
+
+        Returns:
+            The headers of the tombstones, ordered by ``(version, token)``.
+        """
+        ...
+
+    def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
+        """Store a row unconditionally.
+
+        Args:
+            header: The header of the row.
+            row: The row.
+            previous: The header of the stored row that it replaces, if there is one.
+        """
+        ...
+
+    def delete(self, header: RowHeader) -> None:
+        """Remove a row without leaving a tombstone.
+
+        Args:
+            header: The header of a stored row or tombstone.
+        """
+        ...
+
+    def put_metadata(self, name: str, value: bytes) -> None:
+        """Store a metadata entry, replacing any previous value.
+
+        Args:
+            name: The name of the entry.
+            value: Its value.
+        """
+        ...
+
+
+class ScrubResult(NamedTuple):
+    """The result of verifying a batch of rows against their digests."""
+
+    rows: int
+    """The number of rows verified."""
+    row_bytes: int
+    """The total size of these rows, in bytes."""
+    corrupt_ids: tuple[bytes, ...]
+    """The identifiers of the rows that do not match their digest, as :meth:`RowStore.quarantine` expects them."""
+
+
+class RowStore(ABC):
+    """A thread-safe set of rows with at most one row per key. Subclass it to keep the rows in your own storage.
+
+    A subclass implements ``_begin_write``, ``_open_reader``, :meth:`read_metadata` and three counters. It reports
+    failures of its storage as :class:`~antientropy.StoreError`. Its methods may block, because the library calls them
+    from worker threads. ``docs/stores.md`` has an example, which it tests with ``antientropy.testing.StoreContract``.
+
+    Args:
+        value_bytes_max: The size of the largest value that the store accepts, from 0 to 3 MiB. Larger rows that are
+            already stored remain readable.
+
+    Raises:
+        ValueError: `value_bytes_max` is out of range.
+
+    Example:
+        >>> from antientropy import RowStore
+        >>> sorted(RowStore.__abstractmethods__)
+        ['_begin_write', '_open_reader', 'read_metadata', 'row_count', 'stored_bytes', 'tombstone_count']
+    """
+
+    _rows_per_slice: ClassVar[int] = ROWS_PER_SLICE
+    """The maximum number of rows that one transaction purges or drops."""
+    _slices_repair_writes: ClassVar[bool] = True
+    """True if repair rows are written in transactions of a few milliseconds, so that other writes can interleave."""
+
+    def __init__(self, *, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
+        if not 0 <= value_bytes_max <= VALUE_BYTES_CEILING:
+            raise ValueError(f"value_bytes_max must be between 0 and {VALUE_BYTES_CEILING}, got {value_bytes_max}")
+        self.value_bytes_max: Final = value_bytes_max
+        self._lock = threading.RLock()
+        self._fair_lock = FairWriteLock(self._lock)
+        self._listener: Callable[[Changes], None] | None = None
+        self._rows_rejected = 0
+        self._commit_hook: Callable[[], None] | None = None
+
+    # --- what a subclass implements ---
+
+    @abstractmethod
+    def _begin_write(self) -> AbstractContextManager[StoreTransaction]:
+        """Start a transaction that is committed durably when its block ends, and rolled back if the block raises."""
+
+    @abstractmethod
+    def _open_reader(self) -> RowReader:
+        """Return a snapshot that later writes do not affect. No transaction is open during the call."""
+
+    @abstractmethod
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a metadata entry.
+
+        Args:
+            name: The name of the entry.
+
+        Returns:
+            The value, or None if it has never been written.
+        """
+
+    @property
+    @abstractmethod
+    def row_count(self) -> int:
+        """The number of rows, including tombstones."""
+
+    @property
+    @abstractmethod
+    def tombstone_count(self) -> int:
+        """The number of tombstones."""
+
+    @property
+    @abstractmethod
+    def stored_bytes(self) -> int:
+        """The storage space that the rows use, in bytes."""
+
+    def quarantine(self, row_ids: Sequence[bytes]) -> int:  # noqa: ARG002 - for subclasses
+        """Remove corrupt rows, so that repair can replace them. By default, they are kept and repairs report them.
+
+        An override must check that each row is still corrupt, and remove it with ``_remove_rows``.
+
+        Args:
+            row_ids: The identifiers that :meth:`RowReader.scrub` reported, which are row keys by default.
+
+        Returns:
+            The number of rows removed.
+        """
+        return 0
+
+    # --- the rules ---
+
+    @cached_property
+    def _watermarks(self) -> EnforcedWatermarks:
+        """The watermarks in force. They are loaded on first use, which must happen under the lock."""
+        return EnforcedWatermarks(self.read_metadata)
+
+    @property
+    def rows_rejected(self) -> int:
+        """The number of rows rejected by a watermark or a closed bucket since the store was opened."""
+        return self._rows_rejected
 
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
         """Store each row that wins over the stored row for its key, by ``(version, digest)``.
 
-        The operation is idempotent, commutative, atomic, and durable when it returns.
-
-        A winning row is rejected if its version is below the write fence or the purge watermark of its bucket, whether
-        or not its key is stored. Such a row may have been deleted by a tombstone that has since been purged, or may
-        itself be a tombstone that arrived too late. The store skips the row and counts it in :attr:`rows_rejected`, and
-        the caller must not acknowledge it to the writer. Every row in a closed bucket is rejected in the same way,
-        whatever its version and even if it would lose.
+        The operation is idempotent, commutative and atomic, and it is durable when it returns.
 
         Args:
-            rows: The rows to apply.
-            from_repair: Whether the rows come from a repair. Such rows bypass the watermarks, because repair has its
-                own rules. They have background priority, so they must not hold up other writes. They may be committed
-                in several transactions, so an error may leave only some of the rows applied. Each row is still written
-                atomically.
+            rows: The rows to apply. Rows that are older than the write fence or are in a closed bucket are skipped and
+                counted in :attr:`rows_rejected`. Do not acknowledge them, because their tombstone may have been purged.
+            from_repair: Whether the rows come from a repair. Such rows bypass the write fence and closed buckets. They
+                may be committed in transactions of a few milliseconds each, so an error may leave some of them applied.
 
         Returns:
             The number of rows that changed the store.
 
         Raises:
-            RowRejectedError: A row fails :func:`check_row`. Nothing was applied.
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
             StoreError: The write failed, for example because the disk is full. The store remains usable.
         """
-        ...
+        incoming_rows = []
+        for row in rows:
+            check_row(row, self.value_bytes_max)
+            incoming_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
+        if from_repair and self._slices_repair_writes:
+            return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(slice_rows, None))
+        with self._fair_lock.hold():
+            return self._write_rows(incoming_rows, None if from_repair else self._watermarks)
 
-    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
-        """Remove tombstones older than their bucket's purge watermark, oldest first and with background priority.
+    def _write_rows(self, rows: Iterable[tuple[RowHeader, Row]], watermarks: EnforcedWatermarks | None) -> int:
+        """Write the winning rows in one transaction. The caller holds the lock."""
+        added: list[RowHeader] = []
+        removed: list[RowHeader] = []
+        rejected_count = 0
+        with self._begin_write() as transaction:
+            for header, row in rows:
+                token, key, version, digest = header
+                if watermarks is not None and watermarks.is_closed(token):
+                    rejected_count += 1
+                    continue
+                previous = transaction.get_header(token, key)
+                if previous is not None and (version, digest) <= (previous.version, previous.digest):
+                    continue
+                if watermarks is not None and version < watermarks.get_write_fence(token):
+                    rejected_count += 1
+                    continue
+                transaction.put(header, row, previous)
+                added.append(header)
+                if previous is not None:
+                    removed.append(previous)
+        self._rows_rejected += rejected_count
+        self._report_changes(added, removed)
+        if self._commit_hook is not None:
+            self._commit_hook()
+        return len(added)
 
-        Before removing anything, the store must durably write the metadata entry that
-        :meth:`EnforcedWatermarks.encode_purge` returns. A purge therefore never lowers a watermark, and :meth:`apply`
-        enforces the new watermarks from then on.
+    def set_commit_hook(self, hook: Callable[[], None]) -> None:
+        """Set the function to call after each transaction of :meth:`apply`.
 
         Args:
-            purge_watermarks: One version per bucket, indexed by the top 8 bits of a token. Shape (256,), dtype uint64.
+            hook: Runs in the writing thread, while the write lock is held. Its errors reach the writer.
+        """
+        self._commit_hook = hook
+
+    def _remove_rows(self, select: Callable[[StoreTransaction], Iterable[RowHeader]]) -> list[RowHeader]:
+        """Remove the rows that `select` yields in one transaction, report the changes, and return the headers."""
+        with self._fair_lock.hold():
+            with self._begin_write() as transaction:
+                headers = list(select(transaction))
+                for header in headers:
+                    transaction.delete(header)
+            self._report_changes([], headers)
+        return headers
+
+    def _report_changes(self, added: list[RowHeader], removed: list[RowHeader]) -> None:
+        if self._listener is not None and (added or removed):
+            tokens, _, versions, digests = zip(*added, *removed, strict=True)
+            self._listener(Changes.from_lists(tokens, versions, digests, [1] * len(added) + [-1] * len(removed)))
+
+    def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
+        """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.
+
+        The watermarks are saved first, so that a crash cannot leave a purge that the store does not remember.
+
+        Args:
+            purge_watermarks: One version per bucket. Shape (256,), dtype uint64.
             rows_max: The maximum number of tombstones to remove.
 
         Returns:
             The number of tombstones removed. If it is less than `rows_max`, no expired tombstone remains.
 
         Raises:
-            StoreError: The store failed. Some tombstones may have been removed, and the watermarks still apply.
+            StoreError: A write failed. Some tombstones may already have been removed.
         """
-        ...
+        with self._fair_lock.hold():
+            if bool((purge_watermarks > self._watermarks.purge_watermarks).any()):
+                self._write_metadata(*self._watermarks.encode_purge(purge_watermarks))
+        removed_count, is_finished = 0, False
+        last_kept: RowHeader | None = None
+
+        def select_expired(transaction: StoreTransaction) -> Iterator[RowHeader]:
+            nonlocal last_kept, is_finished
+            watermarks, selected_count = self._watermarks, removed_count
+            selected_max = min(rows_max, removed_count + self._rows_per_slice)
+            candidates = _take_older(transaction.iter_tombstones(last_kept), int(watermarks.purge_watermarks.max()))
+            for scanned_count, header in enumerate(candidates, 1):
+                if watermarks.is_expired(header.token, header.version):
+                    selected_count += 1
+                    yield header
+                else:
+                    last_kept = header
+                if selected_count == selected_max or scanned_count == _PURGE_SCAN_FACTOR * self._rows_per_slice:
+                    return
+            is_finished = True
+
+        while not is_finished and removed_count < rows_max:
+            removed_count += len(self._remove_rows(select_expired))
+        return removed_count
 
     def drop_range(self, token_range: TokenRange) -> int:
-        """Remove all rows and tombstones in a range, with background priority and bounded memory.
-
-        The rows may be removed in several transactions, so close the buckets first if no write may interleave. The
-        removals are reported to the listener, and the metadata stays as it is. If the range is empty, nothing is
-        written.
+        """Remove all rows and tombstones in a range, in short transactions. The metadata stays as it is.
 
         Args:
             token_range: The range to remove.
@@ -185,118 +369,224 @@ class RowStore(Protocol):
             The number of rows removed, including tombstones.
 
         Raises:
-            StoreError: The store failed. Some rows may have been removed, and the call can be repeated.
+            StoreError: A write failed. Some rows may have been removed, and the call can be repeated.
         """
-        ...
+        removed_count = 0
 
-    def read_metadata(self, name: str) -> bytes | None:
-        """Read a small named value that is stored, backed up and deleted together with the rows.
+        def select_slice(transaction: StoreTransaction) -> Iterator[RowHeader]:
+            return islice(transaction.iter_headers(token_range), self._rows_per_slice)
 
-        Args:
-            name: The name of the entry.
-
-        Returns:
-            The value, or None if it has never been written.
-        """
-        ...
+        while True:
+            headers = self._remove_rows(select_slice)
+            removed_count += len(headers)
+            if len(headers) < self._rows_per_slice:
+                return removed_count
+            # More rows may share the last token. Earlier tokens are not revisited, so writers cannot prolong the drop.
+            token_range = TokenRange(headers[-1].token, token_range.last)
 
     def write_metadata(self, name: str, value: bytes) -> None:
-        """Durably write a small named value.
+        """Write a metadata entry. Watermarks and closed buckets are enforced as soon as the call returns.
 
-        The entries ``fence``, ``floors`` and ``closed`` hold the write fence, the purge watermarks and the closed
-        buckets, which :class:`EnforcedWatermarks` decodes. Once this call returns, :meth:`apply` must enforce them, so
-        no row that violates them can appear afterward. They are overwritten rather than merged, so they can also be
-        lowered.
+        The entry is stored, backed up and deleted together with the rows. It is overwritten, so a watermark can fall.
 
         Args:
             name: The name of the entry, of 1 to 64 bytes in UTF-8.
             value: The value, of at most 1 MiB.
 
         Raises:
-            StoreError: The entry is invalid or the write failed. Nothing was written.
+            StoreError: The entry exceeds a limit or cannot be decoded, or the write failed.
         """
-        ...
+        _check_metadata(name, value)
+        with self._fair_lock.hold():
+            self._write_metadata(name, bytes(value))
 
-    def subscribe(self, listener: ChangeListener | None) -> None:
+    def _write_metadata(self, name: str, value: bytes) -> None:
+        watermarks = self._watermarks.with_metadata(name, value)
+        with self._begin_write() as transaction:
+            transaction.put_metadata(name, value)
+        self._watermarks = watermarks
+
+    def subscribe(self, listener: Callable[[Changes], None] | None) -> None:
         """Set the listener that receives all later changes, replacing any previous listener.
 
-        The store calls the listener after each commit and before the next one, including the commits of purges and
-        quarantines. The listener returns quickly, does not call the store, and does not raise.
+        The listener is called after each commit and before the next one. It must return quickly, must not call the
+        store, and must not raise.
 
         Args:
             listener: The new listener, or None to unsubscribe.
         """
-        ...
+        with self._lock:
+            self._listener = listener
 
-    @property
-    def row_count(self) -> int:
-        """The number of rows, including tombstones. An estimate is sufficient."""
-        ...
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
+        """Open a snapshot of the current rows. Writes are blocked only while it opens.
 
-    @property
-    def tombstone_count(self) -> int:
-        """The number of tombstones."""
-        ...
+        Args:
+            on_open: A callback that is called atomically with taking the snapshot. The snapshot contains exactly the
+                changes that were reported to the listener before the call.
 
-    @property
-    def stored_bytes(self) -> int:
-        """The storage space that the rows use, in bytes."""
-        ...
+        Returns:
+            A reader, which the caller must close.
 
-    @property
-    def rows_rejected(self) -> int:
-        """The number of rows rejected by a watermark or a closed bucket since the store was opened."""
-        ...
+        Raises:
+            StoreError: The snapshot cannot be opened.
+        """
+        with self._lock:
+            reader = self._open_reader()
+            try:
+                on_open()
+            except BaseException:
+                reader.close()
+                raise
+            return reader
 
 
-@dataclass(frozen=True, slots=True)
-class ScrubResult:
-    """The result of verifying a batch of rows against their digests.
+def _take_older(tombstones: Iterable[RowHeader], before_version: int) -> Iterator[RowHeader]:
+    return takewhile(lambda header: header.version < before_version, tombstones)
 
-    A reader may offer an optional method ``scrub(token_range)`` that yields these results. If the store also has a
-    method ``quarantine(row_ids)``, the periodic scrub uses it to remove corrupt rows, so that repair can replace them.
 
-    Args:
-        rows: The number of rows verified.
-        row_bytes: The total size of these rows, in bytes.
-        corrupt_ids: Store-specific identifiers of the rows that do not match their digest.
+class RowReader(ABC):
+    """A snapshot of a store's rows. Close it promptly, because it may prevent the store from reusing old pages.
+
+    A subclass implements :meth:`iter_headers`, :meth:`iter_tombstones`, :meth:`load_row` and :meth:`release`. They are
+    called by one thread at a time, though not always the same one, and never after :meth:`release`. The first two are
+    those of :class:`StoreTransaction`, so one class can be both. A reader that is faster in batches, such as LMDB's,
+    overrides the four methods that are built on the first three instead.
 
     Example:
-        >>> from antientropy import ScrubResult
-        >>> ScrubResult(rows=64, row_bytes=8192, corrupt_ids=(b"user:7",)).corrupt_ids
-        (b'user:7',)
+        >>> from antientropy import MemoryRowStore, Row
+        >>> store = MemoryRowStore()
+        >>> row = Row(b"user:7", 1, b"Ada")
+        >>> store.apply([row])
+        1
+        >>> reader = store.read()
+        >>> list(reader.rows_at([row.token])) == [row]
+        True
+        >>> reader.close()
     """
 
-    rows: int
-    row_bytes: int
-    corrupt_ids: tuple[bytes, ...]
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._is_closed = False
 
+    def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
+        """List the rows in a range.
 
-class ScrubbingReader(RowReader, Protocol):
-    """A reader that can report corrupt rows instead of raising an error."""
+        Args:
+            token_range: The range to list.
+
+        Returns:
+            The headers of the rows and tombstones, in token order.
+        """
+        raise NotImplementedError
+
+    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
+        """List tombstones, without scanning all rows.
+
+        Args:
+            after: If given, only tombstones with a higher ``(version, token)`` are listed.
+
+        Returns:
+            The headers of the tombstones, ordered by ``(version, token)``.
+        """
+        raise NotImplementedError
+
+    def load_row(self, header: RowHeader) -> Row:
+        """Load a row without verifying it.
+
+        Args:
+            header: A header that this reader has listed.
+
+        Returns:
+            The row as it is stored.
+        """
+        raise NotImplementedError
+
+    @abstractmethod
+    def release(self) -> None:
+        """Release the snapshot. :meth:`close` calls this method once."""
+
+    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        """Read the digests of all rows in the given ranges.
+
+        Args:
+            ranges: Ascending, disjoint token ranges.
+
+        Returns:
+            Chunks of digests in token order.
+        """
+        return self._read_chunks(lambda: (header for part in ranges for header in self.iter_headers(part)))
+
+    def tombstones(self, before_version: int) -> Iterator[RowDigests]:
+        """Read the digests of old tombstones.
+
+        Args:
+            before_version: Only tombstones with a lower version are included.
+
+        Returns:
+            Chunks of digests, oldest first.
+        """
+        return self._read_chunks(lambda: _take_older(self.iter_tombstones(None), before_version))
+
+    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
+        """Read the rows at the given tokens, and verify each against its digest.
+
+        Args:
+            tokens: Tokens in ascending order.
+
+        Yields:
+            The rows in token order.
+
+        Raises:
+            StoreCorruptError: A row does not match its digest.
+        """
+        for header, row in self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens)):
+            if row.digest != header.digest:
+                raise StoreCorruptError(
+                    f"the row {header.key!r} at token {header.token} does not match its digest; scrub this replica"
+                )
+            yield row
 
     def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
-        """Verify all rows in a range, and yield one result for each batch. Each batch must be quick to process."""
-        ...
+        """Verify all rows in a range against their digests.
 
+        Args:
+            token_range: The range to verify.
 
-class QuarantiningStore(Protocol):
-    """A store that can quarantine corrupt rows."""
+        Yields:
+            One result per row. A corrupt row is identified by its key.
+        """
+        for header, row in self._iterate_locked(self._load_rows([token_range])):
+            yield ScrubResult(1, len(row.key) + len(row.value), () if row.digest == header.digest else (header.key,))
 
-    def quarantine(self, row_ids: Sequence[bytes]) -> int:
-        """Remove the given rows if they are still corrupt, notify the listener, and return the number removed."""
-        ...
+    def close(self) -> None:
+        """Release the snapshot, after waiting for any read in another thread. Closing it again has no effect."""
+        with self._lock:
+            if not self._is_closed:
+                self._is_closed = True
+                self.release()
 
+    def _load_rows(self, ranges: Iterable[TokenRange]) -> Iterator[tuple[RowHeader, Row]]:
+        return ((header, self.load_row(header)) for part in ranges for header in self.iter_headers(part))
 
-def as_scrubbing_reader(reader: RowReader) -> ScrubbingReader | None:
-    """Return `reader` if it supports scrubbing, and None otherwise."""
-    # Check the instance rather than its class, because wrappers forward methods dynamically.
-    return cast("ScrubbingReader", reader) if callable(getattr(reader, "scrub", None)) else None
+    def _read_chunks(self, list_headers: Callable[[], Iterator[RowHeader]]) -> Iterator[RowDigests]:
+        def split() -> Iterator[RowDigests]:
+            headers = list_headers()
+            while chunk := [*islice(headers, DIGESTS_PER_CHUNK_MAX)]:
+                tokens, _, versions, digests = zip(*chunk, strict=True)
+                yield RowDigests.from_lists(tokens, versions, digests)
 
+        return self._iterate_locked(split())
 
-def as_quarantining_store(store: RowStore) -> QuarantiningStore | None:
-    """Return `store` if it supports quarantining, and None otherwise."""
-    return cast("QuarantiningStore", store) if callable(getattr(store, "quarantine", None)) else None
+    def _iterate_locked(self, items: Iterator[Item]) -> Iterator[Item]:
+        while True:
+            with self._lock:
+                if self._is_closed:
+                    raise StoreClosedError("the reader has been closed")
+                item = next(items, None)
+            if item is None:
+                return
+            yield item
 
 
 def check_row(row: Row, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
@@ -319,130 +609,8 @@ def check_row(row: Row, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
         raise RowRejectedError(f"invalid version: expected 0 to {VERSION_MAX}, got {row.version}")
 
 
-class EnforcedWatermarks:
-    """The write fence, the purge watermarks and the closed buckets that a store enforces, decoded from its metadata.
-
-    Instances are immutable. A store creates one when it opens, and replaces it with the result of
-    :meth:`with_metadata` whenever it writes metadata.
-
-    Args:
-        read_metadata: A function that returns the stored value for a metadata name, or None if there is none. The
-            default describes a new store.
-
-    Attributes:
-        purge_watermarks: The purge watermark of each bucket. Shape (256,), dtype uint64. Do not modify it.
-        closed_buckets: The buckets that accept only repair writes. Shape (256,), dtype bool. Do not modify it.
-
-    Raises:
-        StoreError: A stored watermark cannot be decoded.
-
-    Example:
-        >>> import numpy as np
-        >>> from antientropy import EnforcedWatermarks, token_of
-        >>> watermarks = EnforcedWatermarks()
-        >>> name, value = watermarks.encode_purge(np.full(256, 100, np.uint64))
-        >>> watermarks = watermarks.with_metadata(name, value)
-        >>> watermarks.get_write_fence(token_of(b"user:7"))
-        100
-        >>> watermarks.is_expired(token_of(b"user:7"), version=99)
-        True
-    """
-
-    def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
-        names = (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY)
-        self._metadata = {name: read_metadata(name) for name in names}
-        try:
-            self.closed_buckets: Final = _decode_closed_buckets(self._metadata[CLOSED_BUCKETS_KEY])
-            fence = decode_versions(self._metadata[WRITE_FENCE_KEY])
-            self.purge_watermarks: Final = decode_versions(self._metadata[PURGE_WATERMARK_KEY])
-        except ValueError as error:
-            raise StoreError(f"cannot decode the watermark metadata: {error}") from error
-        # Lists are faster than arrays for the single lookup that each row needs.
-        self._closed_by_bucket: list[bool] = self.closed_buckets.tolist()
-        self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
-        self._fence_by_bucket: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
-
-    def with_metadata(self, name: str, value: bytes) -> EnforcedWatermarks:
-        """Return the watermarks that apply once a metadata entry has been written.
-
-        Call this before the write, so that an invalid watermark is never stored.
-
-        Args:
-            name: The name of the entry.
-            value: Its new value.
-
-        Returns:
-            The new watermarks, or this instance if the entry is not a watermark that stores enforce.
-
-        Raises:
-            StoreError: The entry is a watermark, and `value` cannot be decoded.
-        """
-        return EnforcedWatermarks({**self._metadata, name: value}.get) if name in self._metadata else self
-
-    def encode_purge(self, purge_watermarks: NDArray[np.uint64]) -> tuple[str, bytes]:
-        """Return the metadata entry that :meth:`RowStore.purge` must write before it removes a tombstone.
-
-        Args:
-            purge_watermarks: The requested purge watermark of each bucket. Shape (256,), dtype uint64.
-
-        Returns:
-            The name and the value of the entry. Each bucket gets the higher of its current and requested watermarks.
-        """
-        return PURGE_WATERMARK_KEY, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
-
-    def get_write_fence(self, token: int) -> int:
-        """Return the lowest version that the store accepts for a non-repair write at a token.
-
-        Args:
-            token: The token of a row.
-
-        Returns:
-            The higher of the write fence and the purge watermark of the token's bucket.
-        """
-        return get_watermark(token, self._fence_by_bucket)
-
-    def is_closed(self, token: int) -> bool:
-        """Check whether the store rejects all non-repair writes at a token.
-
-        Args:
-            token: The token of a row.
-
-        Returns:
-            True if the token's bucket is closed.
-        """
-        return self._closed_by_bucket[token >> _BUCKET_SHIFT]
-
-    def is_expired(self, token: int, version: int) -> bool:
-        """Check whether a tombstone may be purged.
-
-        Args:
-            token: The token of the tombstone.
-            version: The version of the tombstone.
-
-        Returns:
-            True if `version` is below the purge watermark of the token's bucket.
-        """
-        return is_below(token, version, self._purge_by_bucket)
-
-
-def _decode_closed_buckets(data: bytes | None) -> NDArray[np.bool_]:
-    if data is None:
-        return np.zeros(BUCKETS, np.bool_)
-    if len(data) != BUCKETS // 8:
-        raise ValueError(f"invalid mask of closed buckets: expected {BUCKETS // 8} bytes, got {len(data)}")
-    return np.unpackbits(np.frombuffer(data, np.uint8)).astype(np.bool_)
-
-
-def check_metadata(name: str, value: bytes) -> None:
-    """Validate a metadata entry against the limits that all stores share.
-
-    Args:
-        name: The name of the entry.
-        value: Its value.
-
-    Raises:
-        StoreError: The name is not 1 to 64 bytes long in UTF-8, or the value exceeds 1 MiB.
-    """
+def _check_metadata(name: str, value: bytes) -> None:
+    """Raise ``StoreError`` if the name or the value of a metadata entry exceeds its limit."""
     if not 0 < len(name.encode()) <= METADATA_NAME_BYTES_MAX:
         raise StoreError(
             f"invalid metadata name {name!r}: expected 1 to {METADATA_NAME_BYTES_MAX} bytes, got {len(name.encode())}"

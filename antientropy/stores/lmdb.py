@@ -19,7 +19,8 @@ from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import EnforcedWatermarks
+from antientropy.stores.base import RowHeader, RowStore
+from antientropy.stores.enforcement import EnforcedWatermarks
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     REBUILD_ADVICE,
@@ -38,7 +39,6 @@ from antientropy.stores.lmdb_files import (
     tombstone_index_key,
     translate_errors,
 )
-from antientropy.stores.template import BaseRowStore, RowHeader
 
 
 class LmdbTransaction:
@@ -165,11 +165,11 @@ class LmdbTransaction:
                 self._transaction.delete(index_key, db=self._databases.tombstones)
 
 
-class LmdbRowStore(BaseRowStore[LmdbTransaction, LmdbReader]):
+class LmdbRowStore(RowStore):
     """A durable, thread-safe :class:`~antientropy.RowStore` that keeps its rows in an LMDB environment.
 
     Only the process that opened the store may use it, so a daemon must open it after its last fork. Once the store is
-    closed, its methods raise :class:`~antientropy.StoreClosedError`.
+    closed, its methods raise :class:`~antientropy.errors.StoreClosedError`.
 
     Args:
         path: The directory of the store. It is created if it does not exist.

@@ -22,7 +22,6 @@ import resource
 import struct
 import subprocess
 import sys
-import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -45,7 +44,7 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.stores.base import ScrubResult
+from antientropy.stores.base import RowReader, ScrubResult
 from peerkit.files import FileLock
 
 STORE_FORMAT: Final = b"antientropy rows 2"
@@ -252,7 +251,7 @@ _BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
 _COPIED_RECORD_BYTES_MAX: Final = 3_072
 
 
-class LmdbReader:
+class LmdbReader(RowReader):
     """A :class:`~antientropy.RowReader` that wraps an LMDB read transaction.
 
     Read transactions are not tied to a thread, because py-lmdb uses MDB_NOTLS, but two threads must not use one
@@ -266,10 +265,10 @@ class LmdbReader:
         databases: Databases,
         on_close: Callable[[LmdbReader], None] = lambda _: None,
     ) -> None:
+        super().__init__()
         self._path = path
         self._databases = databases
         self._on_close = on_close
-        self._lock = threading.Lock()
         with translate_errors(path, "read"):
             transaction = environment.begin(db=databases.rows)
             stats = transaction.stat(databases.rows)
@@ -279,7 +278,7 @@ class LmdbReader:
                 # The cast is safe, because the code below converts the memory views to bytes.
                 transaction.abort()
                 transaction = cast("lmdb.Transaction[bytes]", environment.begin(db=databases.rows, buffers=True))
-        self._transaction: lmdb.Transaction[bytes] | None = transaction
+        self._transaction = transaction
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
         """Yield the digests of all rows in `ranges` in token order, reading only their headers."""
@@ -415,19 +414,16 @@ class LmdbReader:
                     records["digest"].astype(np.uint64),
                 )
 
-    def close(self) -> None:
-        """End the transaction, after waiting for any read in another thread. Closing it again has no effect."""
-        with self._lock:
-            if self._transaction is not None:
-                self._transaction.abort()
-                self._transaction = None
+    def release(self) -> None:
+        """End the transaction."""
+        self._transaction.abort()
         self._on_close(self)
 
     @contextmanager
     def _open_cursor(self, database: lmdb._Database | None = None) -> Iterator[lmdb.Cursor[bytes]]:
         """Lock the transaction for one batch, and yield a cursor that is valid only until the lock is released."""
         with self._lock:
-            if self._transaction is None:
+            if self._is_closed:
                 raise StoreClosedError("the reader has been closed")
             with translate_errors(self._path, "read"), self._transaction.cursor(db=database) as cursor:
                 yield cursor

@@ -12,8 +12,8 @@ from antientropy.core import hashing
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.limits import ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import EnforcedWatermarks
-from antientropy.stores.template import BaseRowReader, BaseRowStore, RowHeader
+from antientropy.stores.base import RowHeader, RowReader, RowStore, StoreTransaction
+from antientropy.stores.enforcement import EnforcedWatermarks
 
 #: The number of edits up to which updating a sorted list of headers is cheaper than sorting them again.
 _EDITS_MAX: Final = 1_024
@@ -71,7 +71,7 @@ class _View:
         return map(headers.__getitem__, range(first, end))
 
 
-class MemoryReader(BaseRowReader):
+class MemoryReader(RowReader):
     """A :class:`~antientropy.RowReader` for a snapshot of a :class:`MemoryRowStore`."""
 
     def __init__(self, view: _View) -> None:
@@ -151,7 +151,7 @@ class _Table:
         self.stored_bytes += sign * (len(row.key) + len(row.value))
 
 
-class MemoryRowStore(BaseRowStore[_Table, MemoryReader]):
+class MemoryRowStore(RowStore):
     """A thread-safe :class:`~antientropy.RowStore` that keeps its rows in a dictionary and persists nothing.
 
     The first write after a snapshot copies the dictionary, which takes time proportional to the number of rows. Writes
@@ -197,10 +197,10 @@ class MemoryRowStore(BaseRowStore[_Table, MemoryReader]):
             The number of rows discarded.
         """
 
-        def select_corrupt(table: _Table) -> Iterator[RowHeader]:
+        def select_corrupt(_transaction: StoreTransaction) -> Iterator[RowHeader]:
             for key in dict.fromkeys(row_ids):
                 if (
-                    stored_row := table.rows.get(key)
+                    stored_row := self._table.rows.get(key)
                 ) is not None and stored_row.row.digest != stored_row.header.digest:
                     yield stored_row.header
 

@@ -33,7 +33,8 @@ from antientropy.limits import (
     VERSION_MAX,
 )
 from antientropy.replica.indexed import Replica
-from antientropy.stores.base import CLOSED_BUCKETS_KEY, RowReader, RowStore
+from antientropy.stores.base import RowReader, RowStore
+from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 
 FULL_RANGE: Final = TokenRange.full()
 #: The timeout for the threads in concurrency tests.

@@ -17,7 +17,7 @@ from typing import Final
 from antientropy.core.rows import Row
 from antientropy.core.tombstones import is_below, is_row_expired
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreError
-from antientropy.stores.base import EnforcedWatermarks
+from antientropy.stores.enforcement import EnforcedWatermarks
 from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.coordinator import Page

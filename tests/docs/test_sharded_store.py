@@ -25,8 +25,8 @@ from example_programs import EXAMPLES, Program, Programs, request_json
 from page_runner import WAIT_SECONDS, OpenPage
 from pages import find_code_blocks, find_example
 
-from antientropy import LmdbRowStore, partition_of
-from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy import LmdbRowStore
+from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
 from gossiper_tools.nodetool.main import main as nodetool
 from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.identity import NODE

@@ -8,7 +8,8 @@ import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any, Concatenate, ParamSpec
 
-from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode, partition_of
+from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+from antientropy.core.placement import partition_of
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryNetwork, MemoryTransport, VirtualClock, run

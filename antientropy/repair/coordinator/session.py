@@ -454,7 +454,7 @@ class RepairSession:
         await self._close_snapshot()
         if plan is None:
             return True
-        store, row_bytes_max = context.replica.store, context.config.row_bytes_max
+        store = context.replica.store
         live_peers = self._state_machine.active_peers
         sums_by_flow: dict[tuple[str, str], RowSums] = {}
         try:
@@ -466,7 +466,7 @@ class RepairSession:
                     if source is not None:
                         sums = sums.plus(await source.measure(page, skipped))
                     else:
-                        rows = read_rows(store, page.tolist(), skipped, self._purge_watermarks, row_bytes_max)
+                        rows = read_rows(store, page.tolist(), skipped, self._purge_watermarks)
                         sums = sums.plus(await context.run_in_thread(RowSums.from_rows, rows))
                 self._skip_report.add(source, skipped, is_source=True)
                 endpoints = [context.local_endpoint, *live_peers]

@@ -176,15 +176,13 @@ class SyncTask:
 
     async def _apply(self, rows: Sequence[Row]) -> None:
         context, unstored = self._context, SkippedRows()
-        self._progress.add_rows_applied(
-            await context.run_in_thread(apply_rows, context.replica.store, rows, unstored, context.config.row_bytes_max)
-        )
+        self._progress.add_rows_applied(await context.run_in_thread(apply_rows, context.replica.store, rows, unstored))
         self._progress.add_rows_streamed(len(rows) - len(unstored.tokens))
         self._skip_report.add(None, unstored, is_source=False)
 
     async def _push(self, target: PeerClient, tokens: Tokens) -> None:
-        store, row_bytes_max, unsent = self._context.replica.store, self._context.config.row_bytes_max, SkippedRows()
-        make_rows = partial(read_rows, store, tokens.tolist(), unsent, self._purge_watermarks, row_bytes_max)
+        store, unsent = self._context.replica.store, SkippedRows()
+        make_rows = partial(read_rows, store, tokens.tolist(), unsent, self._purge_watermarks)
         with _InFlightCounter(self._progress) as counter:
             result = await target.push(make_rows, counter.set_rows_sent)
             counter.acknowledge(result)

@@ -105,7 +105,7 @@ class RowHandlers:
     def _read_rows(self, session: ParticipantSession, tokens: list[int], skipped: SkippedRows) -> Iterator[Row]:
         """Return a lazy iterator over the rows at ``tokens``. Consume it in worker threads."""
         store = self._registry.replicas[session.keyspace].store
-        return read_rows(store, tokens, skipped, session.purge_watermarks, self._registry.config.row_bytes_max)
+        return read_rows(store, tokens, skipped, session.purge_watermarks)
 
     async def push(self, requests: AsyncIterator[Message]) -> pb.PushResponse:
         """Apply a stream of rows to the store.
@@ -134,8 +134,8 @@ class RowHandlers:
             rows = await self._registry.run_in_thread(codec.decode_rows, request.rows, session.token_range)
             await self._registry.close_snapshot(session)
             await self._wait_for_throttle(session, request.ByteSize())
-            store, row_bytes_max = self._registry.replicas[session.keyspace].store, self._registry.config.row_bytes_max
-            rows_applied += await self._registry.run_in_thread(apply_rows, store, rows, skipped, row_bytes_max)
+            store = self._registry.replicas[session.keyspace].store
+            rows_applied += await self._registry.run_in_thread(apply_rows, store, rows, skipped)
             rows_received += len(rows)
             if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
                 raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")

@@ -42,15 +42,6 @@ class Throttle:
 
     Raises:
         RepairRequestError: The limit is not a finite number greater than 0.
-
-    Example:
-        >>> import asyncio
-        >>> from antientropy import Throttle
-        >>> throttle = Throttle(bytes_per_second=1_000_000)
-        >>> asyncio.run(throttle.acquire(4096))
-        >>> throttle.set_limit(2_000_000)
-        >>> throttle.status().bytes_per_second
-        2000000
     """
 
     def __init__(self, bytes_per_second: float | None = None, *, metrics: RepairMetrics | None = None) -> None:

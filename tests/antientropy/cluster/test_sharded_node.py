@@ -16,12 +16,12 @@ from antientropy import (
     ReadRejectedError,
     Row,
     ShardedNode,
-    StoreCorruptError,
     WriteRejectedError,
-    partition_of,
 )
+from antientropy.core.placement import partition_of
 from antientropy.core.roster import PartitionState
 from antientropy.core.tombstones import Watermarks
+from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError

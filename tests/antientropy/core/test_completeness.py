@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from effort import scale_for_soak
 
-from antientropy import RepairMode, RowDigests, TokenRange
+from antientropy import RepairMode, TokenRange
 from antientropy.core.repair import (
     LOCAL,
     Compare,
@@ -22,6 +22,7 @@ from antientropy.core.repair import (
     Stream,
     Wait,
 )
+from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import Difference, RepairPlan, RowStates, difference
 from antientropy.core.tokens import TOKEN_MAX
 

@@ -8,8 +8,7 @@ from collections import Counter
 import pytest
 import xxhash
 
-from antientropy import partition_of
-from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
 
 
 def make_members(rng: random.Random, count: int, rack_count: int) -> list[Candidate]:

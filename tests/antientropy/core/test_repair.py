@@ -9,7 +9,7 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy import RepairMode, RowDigests, TokenRange
+from antientropy import RepairMode, TokenRange
 from antientropy.core.repair import (
     PEER_RETRIES_MAX,
     Compare,
@@ -23,6 +23,7 @@ from antientropy.core.repair import (
     Stream,
     Wait,
 )
+from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import difference
 
 FULL = TokenRange.full()

@@ -9,7 +9,8 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy import Row, RowDigests
+from antientropy import Row
+from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import Difference, RepairPlan, RowStates, difference, plan_repair
 
 Replica = dict[int, tuple[int, int]]

@@ -23,10 +23,10 @@ from antientropy import (
     RepairState,
     ReplicatedRange,
     Row,
-    RowDigests,
     SelectedRange,
     TokenRange,
 )
+from antientropy.core.rows import RowDigests
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 

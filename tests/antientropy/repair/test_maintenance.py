@@ -12,18 +12,11 @@ from typing import Any
 import pytest
 
 import antientropy.repair.maintenance
-from antientropy import (
-    MemoryRowStore,
-    RepairConfig,
-    RepairMetrics,
-    Replica,
-    ReplicatedRange,
-    Row,
-    StoreError,
-    TokenRange,
-)
+from antientropy import MemoryRowStore, RepairConfig, ReplicatedRange, Row, StoreError, TokenRange
 from antientropy.core.tombstones import Confirmation, zero_versions
 from antientropy.repair.maintenance import Maintenance
+from antientropy.repair.metrics import RepairMetrics
+from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import WatermarkStore
 from gossiper.testing import run
 

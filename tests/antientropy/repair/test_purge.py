@@ -15,13 +15,13 @@ from antientropy import (
     RepairOptions,
     RepairState,
     Row,
+    RowReader,
     TokenRange,
     limits,
 )
 from antientropy.core import tombstones
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.replica.watermarks import WatermarkStore
-from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing
 
 
@@ -198,7 +198,7 @@ class BusyStore(MemoryRowStore):
 
     writes = 0
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
         self.writes += 1
         self.apply([Row(b"written", 10**15 + self.writes, b"")])
         return super().read(on_open)

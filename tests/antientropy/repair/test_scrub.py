@@ -10,21 +10,12 @@ import numpy as np
 import pytest
 from repair_cluster import memory_cluster, run_repair, wait_until
 
-from antientropy import (
-    LmdbRowStore,
-    MemoryRowStore,
-    RepairConfig,
-    RepairState,
-    Replica,
-    Row,
-    StoreCorruptError,
-    StoreError,
-    TokenRange,
-)
+from antientropy import LmdbRowStore, MemoryRowStore, RepairConfig, RepairState, Row, RowReader, StoreError, TokenRange
 from antientropy.core.rows import Changes
 from antientropy.core.tokens import BUCKETS
+from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import BucketScrubReport, scrub_bucket, scrub_next_bucket
-from antientropy.stores.memory import MemoryReader
+from antientropy.replica.indexed import Replica
 
 FULL = TokenRange.full()
 ROWS = [
@@ -130,7 +121,7 @@ def test_scrub_resumes_from_saved_position(tmp_path: Path) -> None:
 class UnreadableStore(MemoryRowStore):
     is_broken = False
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
         if self.is_broken:
             raise StoreError("disk unavailable")
         return super().read(on_open)

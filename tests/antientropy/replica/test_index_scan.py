@@ -9,9 +9,11 @@ from typing import Any, cast
 
 import pytest
 
-from antientropy import LmdbRowStore, MemoryRowStore, Replica, Row, RowDigests, TokenRange
+from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
 from antientropy.core.index import Index
+from antientropy.core.rows import RowDigests
 from antientropy.replica import indexed
+from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowReader, RowStore
 
 FULL = TokenRange.full()

@@ -10,10 +10,9 @@ from unittest.mock import patch
 import pytest
 from repair_cluster import join_messages, make_rows, memory_cluster, run_repair
 
-from antientropy import MemoryRowStore, RepairState, StoreError, limits
+from antientropy import MemoryRowStore, RepairState, RowReader, StoreError, limits
 from antientropy.repair.coordinator import session
 from antientropy.repair.participant import validation
-from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing
 
 
@@ -25,7 +24,7 @@ class BlockedStore(MemoryRowStore):
         self.unblocked = threading.Event()
         self.is_broken = False
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> MemoryReader:
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
         assert self.unblocked.wait(20)
         if self.is_broken:
             raise StoreError("simulated disk failure")

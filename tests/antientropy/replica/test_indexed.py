@@ -16,23 +16,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from antientropy import (
-    LmdbRowStore,
-    MemoryRowStore,
-    Replica,
-    ReplicaSnapshot,
-    Row,
-    RowDigests,
-    RowReader,
-    StoreClosedError,
-    StoreError,
-    TokenRange,
-)
+from antientropy import LmdbRowStore, MemoryRowStore, Row, RowReader, StoreError, TokenRange
 from antientropy.core.index import Index
 from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.core.rows import RowDigests
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TOKEN_MAX, node_range
 from antientropy.core.tombstones import find_expired
+from antientropy.errors import StoreClosedError
+from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
 from antientropy.stores.memory import MemoryReader
 
@@ -275,7 +267,7 @@ def test_rebuilds_run_in_order_even_if_one_is_cancelled(store: Store) -> None:
 class FailingStore(MemoryRowStore):
     is_broken = False
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:  # type: ignore[override]  # as in RowStore
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
         if self.is_broken:
             raise StoreError("simulated disk failure")
         return super().read(on_open)
@@ -335,7 +327,7 @@ class WriteAfterReadStore(MemoryRowStore):
 
     rows: Iterator[Row] | None = None
 
-    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:  # type: ignore[override]  # as in RowStore
+    def read(self, on_open: Callable[[], None] = lambda: None) -> RowReader:
         reader = super().read(on_open)
         if self.rows is not None:
             self.apply([next(self.rows)])

@@ -6,11 +6,14 @@ from random import Random
 
 import pytest
 
-from antientropy import MemoryRowStore, Replica, Row, RowDigests, StoreClosedError, TokenRange
+from antientropy import MemoryRowStore, Row, TokenRange
 from antientropy.core import hashing
+from antientropy.core.rows import RowDigests
 from antientropy.core.tokens import TOKEN_MAX
+from antientropy.errors import StoreClosedError
 from antientropy.replica import undo_log
-from antientropy.stores import template
+from antientropy.replica.indexed import Replica
+from antientropy.stores import base
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -18,7 +21,7 @@ def test_snapshot_is_unaffected_by_later_changes(seed: int, monkeypatch: pytest.
     rng, token_of = Random(seed), hashing.token_of
     # Keys share tokens, and the rows of one token span several chunks.
     monkeypatch.setattr(hashing, "token_of", lambda key: token_of(key) >> 59 << 59)
-    monkeypatch.setattr(template, "DIGESTS_PER_CHUNK_MAX", 3)
+    monkeypatch.setattr(base, "DIGESTS_PER_CHUNK_MAX", 3)
     monkeypatch.setattr(undo_log, "PENDING_CHANGES_MAX", 8)
     store = MemoryRowStore()
 

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from antientropy import MemoryRowStore, RepairConfig, Row, StoreCorruptError, TokenRange
+from antientropy import MemoryRowStore, RepairConfig, Row, TokenRange
 from antientropy.core import tombstones
 from antientropy.core.tombstones import encode_versions, uniform_versions
-from antientropy.errors import StaleReplicaError
+from antientropy.errors import StaleReplicaError, StoreCorruptError
 from antientropy.replica.watermarks import (
     WatermarkStore,
     check_not_stale,

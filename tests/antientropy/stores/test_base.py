@@ -1,4 +1,4 @@
-"""Tests of the rules that ``BaseRowStore`` adds to the store contract: slicing, limits and damaged rows."""
+"""Tests of the rules that ``RowStore`` adds to the store contract: slicing, limits and damaged rows."""
 
 from __future__ import annotations
 

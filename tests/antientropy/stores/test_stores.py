@@ -19,22 +19,11 @@ import pytest
 from full_disk import limit_file_size
 from numpy.typing import NDArray
 
-from antientropy import (
-    LmdbRowStore,
-    MemoryRowStore,
-    Row,
-    RowReader,
-    StoreClosedError,
-    StoreCorruptError,
-    StoreError,
-    StoreFullError,
-    StoreInUseError,
-    StoreReadOnlyError,
-    TokenRange,
-)
+from antientropy import LmdbRowStore, MemoryRowStore, Row, RowReader, StoreError, StoreFullError, TokenRange
 from antientropy.core import hashing
 from antientropy.core.merkle import HashTree, Root
 from antientropy.core.rows import RowDigests
+from antientropy.errors import StoreClosedError, StoreCorruptError, StoreInUseError, StoreReadOnlyError
 from antientropy.limits import LMDB_READERS_MAX
 from antientropy.stores import lmdb_files
 

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from antientropy import LmdbRowStore, Replica, Row, StoreClosedError, StoreFullError, TokenRange
+from antientropy import LmdbRowStore, Row, StoreFullError, TokenRange
+from antientropy.errors import StoreClosedError
+from antientropy.replica.indexed import Replica
 from antientropy.stores import write_lock
 from antientropy.stores.write_lock import FairWriteLock
 

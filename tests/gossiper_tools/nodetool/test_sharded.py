@@ -21,7 +21,8 @@ from certificates import Authority
 from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
 
-from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode, partition_of
+from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+from antientropy.core.placement import partition_of
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 

@@ -11,16 +11,8 @@ from pathlib import Path
 import pytest
 from repair_cluster import Cluster, Store, count_differences, diverge, make_rows, memory_cluster, run_repair, wait_until
 
-from antientropy import (
-    LmdbRowStore,
-    MemoryRowStore,
-    RepairOptions,
-    RepairRequestError,
-    RepairState,
-    RepairUpdate,
-    ServiceStoppedError,
-)
-from antientropy.stores.lmdb_files import LmdbReader
+from antientropy import LmdbRowStore, MemoryRowStore, RepairOptions, RepairState, RepairUpdate, RowReader
+from antientropy.errors import RepairRequestError, ServiceStoppedError
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
 #: The messages at which a repair is stalled, as (method, is_request). ``Verify`` stands for the Compare call that
@@ -158,10 +150,10 @@ async def test_reader_opened_after_cancellation_is_closed(tmp_path: Path) -> Non
     """A reader that opens after the repair is canceled must be closed, or it would pin its LMDB pages forever."""
 
     reached, resume = threading.Event(), threading.Event()
-    late_readers: list[LmdbReader] = []
+    late_readers: list[RowReader] = []
 
     class BusyStore(LmdbRowStore):
-        def read(self, on_open: Callable[[], None] | None = None) -> LmdbReader:
+        def read(self, on_open: Callable[[], None] | None = None) -> RowReader:
             if on_open is not None:
                 return super().read(on_open)
             reached.set()

@@ -40,20 +40,18 @@ from antientropy import (
     RepairConfig,
     RepairMode,
     RepairOptions,
-    RepairRequestError,
-    RepairRunningError,
     RepairState,
     RepairUpdate,
     ReplicatedRange,
     Row,
     StoreFullError,
     TokenRange,
-    UnknownKeyspaceError,
     limits,
 )
 from antientropy.core import hashing, tombstones
 from antientropy.core.modes import Strategy
 from antientropy.core.tokens import TOKEN_MAX
+from antientropy.errors import RepairRequestError, RepairRunningError, UnknownKeyspaceError
 from antientropy.limits import DETAIL_LINES_MAX
 from antientropy.repair.rpc import codec
 from antientropy.v1 import repair_pb2 as pb
@@ -678,7 +676,7 @@ async def test_drifted_index_is_rebuilt_and_repair_completes() -> None:
     async with memory_cluster(*stores) as cluster:
         replica = cluster[1].service._replicas["kv"]
         await asyncio.to_thread(replica.open)
-        from antientropy import Changes
+        from antientropy.core.rows import Changes
 
         replica._record_changes(Changes.from_lists([12_345], [1], [b"\x01" * 16], [1]))
         updates = await run_repair(cluster[0])

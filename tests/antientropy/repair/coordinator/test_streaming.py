@@ -27,7 +27,6 @@ from repair_cluster import (
 )
 
 from antientropy import (
-    ConfigError,
     LmdbRowStore,
     MemoryRowStore,
     RepairConfig,
@@ -38,7 +37,6 @@ from antientropy import (
     Row,
     RowRejectedError,
     StoreFullError,
-    Throttle,
     limits,
 )
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
@@ -46,6 +44,7 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import PeerMessageError
 from antientropy.limits import KEY_BYTES_MAX, SKIPPED_ROWS_LISTED_MAX, VALUE_BYTES_CEILING
 from antientropy.repair.rpc import codec
+from antientropy.repair.rpc.throttle import Throttle
 from antientropy.replica.indexed import EPOCH_KEY
 from antientropy.replica.row_io import read_rows
 from antientropy.v1 import repair_pb2 as pb
@@ -76,6 +75,11 @@ class FaultyStore(MemoryRowStore):
         self._table.rows[key] = replace(stored, row=replace(stored.row, value=b"rot"))
 
 
+def lower_limit(store: MemoryRowStore, value_bytes_max: int) -> None:
+    """Lower the limit of a store that already has rows, as reopening a durable one does."""
+    vars(store)["value_bytes_max"] = value_bytes_max
+
+
 def read_keys(store: MemoryRowStore) -> set[bytes]:
     return set(store._table.rows)
 
@@ -90,16 +94,14 @@ async def test_bad_row_is_reported_by_key_and_the_others_are_repaired(fault: str
         stores[target].rejected_keys = frozenset({BAD.key})
     if fault == "corrupt":
         stores[source].corrupt(BAD.key)
-
-    def configure(number: int) -> RepairConfig:
-        return RepairConfig(row_bytes_max=1_000 if number == culprit and "large" in fault else 5_000)
-
-    async with memory_cluster(*stores, config=configure) as cluster:
+    if "large" in fault:
+        lower_limit(stores[culprit], 1_000)
+    async with memory_cluster(*stores) as cluster:
         last = (updates := await run_repair(cluster[0]))[-1]
     assert last.state is RepairState.PARTIAL
     assert "b'bad'" in last.message
     assert f"on n{culprit}:1" in last.message
-    assert ("row_bytes_max (1,000)" if "large" in fault else fault) in last.message
+    assert ("value_bytes_max" if "large" in fault else fault) in last.message
     assert "rebuilding" not in join_messages(updates)
     assert last.statistics.pairs_compared == 2, "no peer may be marked as failed"
     assert all(read_keys(store) - {BAD.key} == {row.key for row in ROWS} for store in stores)
@@ -120,7 +122,8 @@ async def test_intact_copy_of_a_corrupt_row_is_sent_by_another_replica() -> None
 async def test_preview_reports_a_row_that_cannot_be_sent(source: int) -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[source].apply([*ROWS, BAD])
-    async with memory_cluster(*stores, config=RepairConfig(row_bytes_max=1_000)) as cluster:
+    lower_limit(stores[source], 1_000)
+    async with memory_cluster(*stores) as cluster:
         last = (await run_repair(cluster[0], RepairOptions(mode=RepairMode.PREVIEW)))[-1]
     assert last.state is RepairState.PARTIAL
     assert f"row b'bad' on n{source}:1 has 2,000 bytes" in last.message
@@ -131,7 +134,8 @@ async def test_preview_reports_a_row_that_cannot_be_sent(source: int) -> None:
 async def test_more_bad_rows_than_fit_into_a_pass_are_counted_and_block_nothing() -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
     stores[1].apply([*ROWS, *make_rows(600, value=bytes(20), start=100)])
-    async with memory_cluster(*stores, config=RepairConfig(row_bytes_max=10)) as cluster:
+    lower_limit(stores[1], 10)
+    async with memory_cluster(*stores) as cluster:
         updates = await run_repair(cluster[0])
     assert read_keys(stores[0]) == {row.key for row in ROWS}
     assert f"{600 - SKIPPED_ROWS_LISTED_MAX} more rows" in join_messages(updates)
@@ -171,11 +175,9 @@ def make_largest_rows() -> tuple[list[MemoryRowStore], list[Row]]:
 
 async def test_largest_rows_are_streamed_over_grpc() -> None:
     stores, rows = make_largest_rows()
-    async with grpc_cluster(*stores, config=RepairConfig(row_bytes_max=VALUE_BYTES_CEILING)) as cluster:
+    async with grpc_cluster(*stores) as cluster:
         assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
     assert all(store.get(row.key) == row for store in stores for row in rows)
-    with pytest.raises(ConfigError, match="row_bytes_max"):
-        RepairConfig(row_bytes_max=VALUE_BYTES_CEILING + 1)
 
 
 async def test_largest_rows_pass_the_listener_of_a_gossiper() -> None:
@@ -183,7 +185,7 @@ async def test_largest_rows_pass_the_listener_of_a_gossiper() -> None:
     with ExitStack() as sockets:
         listeners = [sockets.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in stores]
         ring = Ring([f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners])
-    config = RepairConfig(row_bytes_max=VALUE_BYTES_CEILING)
+    config = RepairConfig()
     async with AsyncExitStack() as stack:
         for endpoint, store in zip(ring.endpoints, stores, strict=True):
             service = RepairService({"kv": store}, RingMembership(endpoint, ring), config)

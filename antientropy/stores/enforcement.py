@@ -1,0 +1,132 @@
+"""The watermarks and closed buckets that a store enforces on writes, decoded from its metadata."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS
+from antientropy.core.tombstones import (
+    PURGE_WATERMARK_KEY,
+    WRITE_FENCE_KEY,
+    decode_versions,
+    encode_versions,
+    get_watermark,
+    is_below,
+    merge_versions,
+)
+from antientropy.errors import StoreError
+
+CLOSED_BUCKETS_KEY: Final = "closed"
+"""The metadata entry that lists the buckets in which a store accepts only repair writes.
+
+Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
+"""
+
+_BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
+
+
+class EnforcedWatermarks:
+    """The write fence, the purge watermarks and the closed buckets that a store enforces, decoded from its metadata.
+
+    Instances are immutable. A store creates one when it opens, and replaces it with the result of
+    :meth:`with_metadata` whenever it writes metadata.
+
+    Args:
+        read_metadata: A function that returns the stored value for a metadata name, or None if there is none. The
+            default describes a new store.
+
+    Attributes:
+        purge_watermarks: The purge watermark of each bucket. Shape (256,), dtype uint64. Do not modify it.
+        closed_buckets: The buckets that accept only repair writes. Shape (256,), dtype bool. Do not modify it.
+
+    Raises:
+        StoreError: A stored watermark cannot be decoded.
+    """
+
+    def __init__(self, read_metadata: Callable[[str], bytes | None] = lambda _: None) -> None:
+        names = (WRITE_FENCE_KEY, PURGE_WATERMARK_KEY, CLOSED_BUCKETS_KEY)
+        self._metadata = {name: read_metadata(name) for name in names}
+        try:
+            self.closed_buckets: Final = _decode_closed_buckets(self._metadata[CLOSED_BUCKETS_KEY])
+            fence = decode_versions(self._metadata[WRITE_FENCE_KEY])
+            self.purge_watermarks: Final = decode_versions(self._metadata[PURGE_WATERMARK_KEY])
+        except ValueError as error:
+            raise StoreError(f"cannot decode the watermark metadata: {error}") from error
+        # Lists are faster than arrays for the single lookup that each row needs.
+        self._closed_by_bucket: list[bool] = self.closed_buckets.tolist()
+        self._purge_by_bucket: list[int] = self.purge_watermarks.tolist()
+        self._fence_by_bucket: list[int] = merge_versions(self.purge_watermarks, fence).tolist()
+
+    def with_metadata(self, name: str, value: bytes) -> EnforcedWatermarks:
+        """Return the watermarks that apply once a metadata entry has been written.
+
+        Call this before the write, so that an invalid watermark is never stored.
+
+        Args:
+            name: The name of the entry.
+            value: Its new value.
+
+        Returns:
+            The new watermarks, or this instance if the entry is not a watermark that stores enforce.
+
+        Raises:
+            StoreError: The entry is a watermark, and `value` cannot be decoded.
+        """
+        return EnforcedWatermarks({**self._metadata, name: value}.get) if name in self._metadata else self
+
+    def encode_purge(self, purge_watermarks: NDArray[np.uint64]) -> tuple[str, bytes]:
+        """Return the metadata entry that a purge must write before it removes a tombstone.
+
+        Args:
+            purge_watermarks: The requested purge watermark of each bucket. Shape (256,), dtype uint64.
+
+        Returns:
+            The name and the value of the entry. Each bucket gets the higher of its current and requested watermarks.
+        """
+        return PURGE_WATERMARK_KEY, encode_versions(np.maximum(purge_watermarks, self.purge_watermarks))
+
+    def get_write_fence(self, token: int) -> int:
+        """Return the lowest version that the store accepts for a non-repair write at a token.
+
+        Args:
+            token: The token of a row.
+
+        Returns:
+            The higher of the write fence and the purge watermark of the token's bucket.
+        """
+        return get_watermark(token, self._fence_by_bucket)
+
+    def is_closed(self, token: int) -> bool:
+        """Check whether the store rejects all non-repair writes at a token.
+
+        Args:
+            token: The token of a row.
+
+        Returns:
+            True if the token's bucket is closed.
+        """
+        return self._closed_by_bucket[token >> _BUCKET_SHIFT]
+
+    def is_expired(self, token: int, version: int) -> bool:
+        """Check whether a tombstone may be purged.
+
+        Args:
+            token: The token of the tombstone.
+            version: The version of the tombstone.
+
+        Returns:
+            True if `version` is below the purge watermark of the token's bucket.
+        """
+        return is_below(token, version, self._purge_by_bucket)
+
+
+def _decode_closed_buckets(data: bytes | None) -> NDArray[np.bool_]:
+    if data is None:
+        return np.zeros(BUCKETS, np.bool_)
+    if len(data) != BUCKETS // 8:
+        raise ValueError(f"invalid mask of closed buckets: expected {BUCKETS // 8} bytes, got {len(data)}")
+    return np.unpackbits(np.frombuffer(data, np.uint8)).astype(np.bool_)
