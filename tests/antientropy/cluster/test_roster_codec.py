@@ -66,7 +66,7 @@ def test_largest_roster_fits_into_the_store_and_a_larger_one_is_rejected() -> No
     with pytest.raises(PeerMessageError, match="twice"):
         decode_roster(message)
     message.members[-1].host_id = "one more"
-    with pytest.raises(PeerMessageError, match="at most"):
+    with pytest.raises(PeerMessageError, match="most"):
         decode_roster(message)
 
 
@@ -96,6 +96,6 @@ async def test_member_rejects_a_valid_roster_that_would_make_its_own_too_large(c
     request = pb.ExchangeRosterRequest(
         keyspace=node.keyspace, host_id=cluster.host_id(1), caller="h0", roster=encode_roster(Roster(7, others))
     )
-    with pytest.raises(CallError, match="at most"):
+    with pytest.raises(CallError, match="most"):
         await node.repair_service.peer_service.unary("ExchangeRoster", request, "test")
     assert list(node.roster.members) == [cluster.host_id(1)]

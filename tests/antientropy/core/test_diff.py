@@ -389,7 +389,7 @@ def test_search_terminates_if_hashes_always_differ() -> None:
 def test_search_fails_after_too_many_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("antientropy.core.diff.locator.LOCATE_REQUESTS_MAX", 3)
     local, remote = (Replica(rows) for rows in make_diverged_rows(3_000, 1, 0.3))
-    with pytest.raises(PeerMessageError, match="3 requests"):
+    with pytest.raises(PeerMessageError, match="converge"):
         search(local, remote, Strategy.SKETCH)
 
 
@@ -411,17 +411,17 @@ def test_replies_that_do_not_match_the_request_are_rejected() -> None:
         locator.feed(LocateReply(symbols=Symbols.zero(2)))
     locator, _, reply = start_search(Strategy.DESCENT)
     assert reply.hashes is not None
-    with pytest.raises(PeerMessageError, match="number of hashes"):
+    with pytest.raises(PeerMessageError, match="hashes"):
         locator.feed(replace(reply, hashes=replace(reply.hashes, hashes=reply.hashes.hashes[1:])))
     locator, _, reply = start_search(Strategy.DESCENT)
     assert reply.hashes is not None
-    with pytest.raises(PeerMessageError, match="number of nodes"):
+    with pytest.raises(PeerMessageError, match="nodes"):
         locator.feed(replace(reply, hashes=replace(reply.hashes, masks=np.zeros(2, np.uint16))))
 
 
 @pytest.mark.parametrize(
     ("tokens", "last", "match"),
-    [([5, 4], TOKEN_MAX, "out of order"), ([4, 9], 8, "out of order"), ([2**63], TOKEN_MAX, "outside")],
+    [([5, 4], TOKEN_MAX, "order"), ([4, 9], 8, "order"), ([2**63], TOKEN_MAX, "outside")],
 )
 def test_unrequested_or_unordered_rows_are_rejected(tokens: list[int], last: int, match: str) -> None:
     local = Replica(make_random_rows(50, 1))

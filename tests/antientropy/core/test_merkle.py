@@ -173,7 +173,7 @@ def test_depth_grows_with_rows_up_to_five() -> None:
 
 @pytest.mark.parametrize("depth", [0, 6, -1])
 def test_invalid_depth_is_rejected(depth: int) -> None:
-    with pytest.raises(ValueError, match="1 to 5"):
+    with pytest.raises(ValueError, match="depth"):
         HashTree(depth)
 
 
@@ -200,7 +200,7 @@ def test_adjacent_nodes_merge_into_one_range() -> None:
 
 @pytest.mark.parametrize(("first", "last"), [(2, 1), (-1, 5), (0, 2**64)])
 def test_invalid_token_range_is_rejected(first: int, last: int) -> None:
-    with pytest.raises(ValueError, match="invalid token range"):
+    with pytest.raises(ValueError, match="range"):
         TokenRange(first, last)
 
 

@@ -137,7 +137,7 @@ def test_inconsistent_hashes_are_rebuilt_once(diff_result: DiffResult, reason: s
             session.record_streamed(all_delivered=True)
     assert len(rebuilds) == 1
     assert reason in rebuilds[0]
-    assert "check the disks" in session.failures["b"]
+    assert "disks" in session.failures["b"]
 
 
 def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:

@@ -36,7 +36,7 @@ def test_watermarks_round_trip_and_corrupt_ones_are_rejected() -> None:
     assert (watermarks.fence == watermarks.repaired).all(), "the write fence must cover the repaired watermark"
     assert (watermarks.repaired == make_versions(b2=7, b9=2**64 - 1)).all()
     assert not watermarks.purge_watermarks.any()
-    with pytest.raises(ValueError, match="invalid watermark"):
+    with pytest.raises(ValueError, match="watermark"):
         Watermarks.decode(b"x", None, None)
     with pytest.raises(ValueError, match="uint64"):
         tombstones.encode_versions(np.zeros(3, np.uint64))

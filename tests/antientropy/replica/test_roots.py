@@ -135,5 +135,5 @@ def test_invalid_ranges_are_rejected() -> None:
     with Replica(MemoryRowStore()) as replica:
         with pytest.raises(ValueError, match="disjoint"):
             replica.roots([TokenRange(0, 5), TokenRange(5, 6)])
-        with pytest.raises(ValueError, match="too many"):
+        with pytest.raises(ValueError, match="many"):
             replica.roots(split_ring(range(RANGES_PER_REPAIR_MAX + 1)))

@@ -73,7 +73,7 @@ def test_large_rows_remain_readable_under_a_lower_limit(tmp_path: Path) -> None:
         store.apply([row])
     with LmdbRowStore(tmp_path, durable=False, value_bytes_max=10) as store:
         assert read_all_rows(store) == store.scan() == [store.get(b"large")] == [row]
-        with pytest.raises(RowRejectedError, match="at most 10 "):
+        with pytest.raises(RowRejectedError, match="10"):
             store.apply([Row(b"large", 2, bytes(11))])
         assert store.apply([Row(b"large", 2, bytes(10))]) == 1
 

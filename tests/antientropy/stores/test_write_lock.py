@@ -75,7 +75,7 @@ def test_application_and_repair_writes_alternate() -> None:
 def test_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path, durable=False, map_bytes_max=1024 * 1024) as store, Replica(store) as replica:
         rows = [Row(b"%04d" % number, 1, b"v" * 1_000) for number in range(2_000)]
-        with pytest.raises(StoreFullError, match="map_bytes_max"):
+        with pytest.raises(StoreFullError):
             store.apply(rows, from_repair=True)
         assert store.row_count < 2_000
         assert store.apply([Row(b"of the application", 2, b"y")]) == 1

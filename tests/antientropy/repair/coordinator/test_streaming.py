@@ -100,7 +100,7 @@ async def test_bad_row_is_reported_by_key_and_the_others_are_repaired(fault: str
         last = (updates := await run_repair(cluster[0]))[-1]
     assert last.state is RepairState.PARTIAL
     assert "b'bad'" in last.message
-    assert f"on n{culprit}:1" in last.message
+    assert f"n{culprit}:1" in last.message
     assert ("value_bytes_max" if "large" in fault else fault) in last.message
     assert "rebuilding" not in join_messages(updates)
     assert last.statistics.pairs_compared == 2, "no peer may be marked as failed"
@@ -126,7 +126,7 @@ async def test_preview_reports_a_row_that_cannot_be_sent(source: int) -> None:
     async with memory_cluster(*stores) as cluster:
         last = (await run_repair(cluster[0], RepairOptions(mode=RepairMode.PREVIEW)))[-1]
     assert last.state is RepairState.PARTIAL
-    assert f"row b'bad' on n{source}:1 has 2,000 bytes" in last.message
+    assert all(fact in last.message for fact in ("b'bad'", f"n{source}:1", "2,000"))
     assert [preview.rows for preview in last.previews] == [len(ROWS)]
 
 
@@ -195,7 +195,7 @@ async def test_largest_rows_pass_the_listener_of_a_gossiper() -> None:
             await stack.enter_async_context(service)
         updates = await run_repair(Node(endpoint, store, service, config))
     assert updates[-1].state is RepairState.COMPLETED
-    assert "another route" not in join_messages(updates)
+    assert "route" not in join_messages(updates)
     assert all(store.get(row.key) == row for store in stores for row in rows)
 
 

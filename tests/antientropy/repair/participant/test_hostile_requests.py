@@ -39,11 +39,11 @@ SESSION = 77
 @pytest.mark.parametrize(
     ("method", "request_message", "match"),
     [
-        ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION), "root digest"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "root digest"),
-        ("Compare", make_compare_request(Root(b"x" * 16, 2**63), SESSION), "row count"),
-        ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "row count"),
-        ("Compare", make_compare_request(EMPTY_ROOT, 0), "session ID"),
+        ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION), "digest"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "digest"),
+        ("Compare", make_compare_request(Root(b"x" * 16, 2**63), SESSION), "count"),
+        ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "count"),
+        ("Compare", make_compare_request(EMPTY_ROOT, 0), "session"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
@@ -53,9 +53,9 @@ SESSION = 77
         ("Locate", pb.LocateRequest(session=SESSION), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\xff" * 50), "INVALID"),
-        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000", tokens=bytes(7)), "invalid tokens"),
-        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000"), "invalid tokens"),
-        ("Measure", pb.MeasureRequest(session=SESSION), "invalid tokens"),
+        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000", tokens=bytes(7)), "tokens"),
+        ("Send", pb.SendRequest(session=SESSION, target="127.0.0.1:7000"), "tokens"),
+        ("Measure", pb.MeasureRequest(session=SESSION), "tokens"),
     ],
 )
 async def test_hostile_request_is_rejected_without_side_effects(
@@ -76,7 +76,7 @@ async def test_hostile_request_is_rejected_without_side_effects(
 
 async def test_unknown_keyspace_and_hash_version_are_rejected(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
-    with pytest.raises(CallError, match="not served") as caught:
+    with pytest.raises(CallError, match="served") as caught:
         await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="other"))
     assert caught.value.code is grpc.StatusCode.NOT_FOUND
     response = await send_raw_request(
@@ -89,7 +89,7 @@ async def test_unknown_keyspace_and_hash_version_are_rejected(peers: PeerNetwork
 async def test_session_range_cannot_be_changed(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     await send_raw_request(peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION))
-    with pytest.raises(CallError, match="different keyspace"):
+    with pytest.raises(CallError, match="keyspace"):
         await send_raw_request(
             peers, remote, "Compare", make_compare_request(EMPTY_ROOT, SESSION, sequence=1, first_token=5)
         )

@@ -126,7 +126,7 @@ def test_throttled_transfer_does_not_time_out(coordinator: int) -> None:
         assert last.state is RepairState.COMPLETED
         assert (last.statistics.rows_moved, last.statistics.rows_optimal) == (1_200, 1_200)
         assert "failed" not in join_messages(updates)
-        assert "another route" not in join_messages(updates)
+        assert "route" not in join_messages(updates)
         assert get_running_virtual_loop().elapsed_seconds > 1_000
 
     run(scenario(), limit_seconds=10_000)

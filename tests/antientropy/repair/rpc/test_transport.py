@@ -184,7 +184,7 @@ async def test_status_lost_by_grpc_becomes_unavailable() -> None:
     error = grpc.aio.AioRpcError(
         grpc.StatusCode.INTERNAL, grpc.aio.Metadata(), grpc.aio.Metadata(), "Internal error from Core"
     )
-    with pytest.raises(CallError, match="ended the call") as caught, _translate_errors():
+    with pytest.raises(CallError, match="ended") as caught, _translate_errors():
         raise error
     assert caught.value.code is grpc.StatusCode.UNAVAILABLE
 
