@@ -396,7 +396,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
             assert await waiting_member.wait_for_exit() == (130, "")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--listen", "--admin"])
 async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:

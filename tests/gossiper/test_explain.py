@@ -222,6 +222,7 @@ def test_forged_conviction_is_refuted_and_counts_as_one_flap() -> None:
     assert explanation.conviction_count == 1
 
 
+@pytest.mark.slow
 def test_old_gossiped_heartbeats_are_not_reported_as_silence() -> None:
     cluster = make_settled_cluster(16)
     cluster.run(40)
@@ -237,6 +238,7 @@ def test_old_gossiped_heartbeats_are_not_reported_as_silence() -> None:
     assert "did not reply to this node" in get_verdict(with_failed_probe)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_admitted", [True, False])
 def test_member_that_takes_no_calls_is_unreachable(was_admitted: bool) -> None:
     cluster = make_settled_cluster()
@@ -340,6 +342,7 @@ def test_delayed_heartbeat_does_not_revive_a_node() -> None:
     assert re.fullmatch(rf"just now from {B}, when it was 1[3-6] s old", parse_rows(explanation)["Last heartbeat"])
 
 
+@pytest.mark.slow
 def test_flapping_member_is_explained_with_its_remaining_probation() -> None:
     cluster = make_settled_cluster()
     for _ in range(2):

@@ -99,6 +99,7 @@ def test_page_serves_live_events_explanations_and_health_checks() -> None:
         assert browser.get("/nothing")[0] == 404
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listen", "headers", "status"),
     [

@@ -200,6 +200,7 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
         assert await queued_call == b""
 
 
+@pytest.mark.slow
 async def test_large_messages_are_queued_without_blocking_small_ones(harness: Harness) -> None:
     """Small messages are still handled while large messages that exceed the byte budget are queued."""
     harness.peer.can_respond.clear()

@@ -48,6 +48,7 @@ def test_counting_terminates_on_arbitrary_bytes(data: bytes) -> None:
 EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 #: Runs a command like ``python -m``, and raises SIGINT when the given module is imported (or at exit, given "exit").
 DRIVER = """

@@ -245,6 +245,7 @@ async def test_no_request_reaches_a_server_that_is_not_a_node_of_the_cluster(wor
         assert not impostor.requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", CALLERS)
 async def test_each_new_certificate_at_an_address_is_verified_again(world: World, caller: str) -> None:
     async def replace(peer: Peer, directory: Path) -> Peer:
@@ -410,6 +411,7 @@ async def test_calls_of_a_revoked_caller_are_ended_and_rejected(world: World, ki
     assert await ping(world.make_channels(world.make_tls()), peer.endpoint) == "OK"
 
 
+@pytest.mark.slow
 async def test_heartbeat_stream_of_a_revoked_node_is_ended(world: World) -> None:
     server_tls, caller = Tls(world.issue()), world.make_tls()
     (_, endpoint), (gossip, _) = await world.start_gossip(server_tls), await world.start_gossip(caller)

@@ -40,6 +40,8 @@ from peerkit.tls.credentials import Tls, TlsError
 from peerkit.tls.identity import read_identity
 from peerkit.tls.signatures import SignatureError, sign, verify_signature
 
+pytestmark = pytest.mark.slow
+
 NODE_URI = "spiffe://shop/node/a"
 CLIENT_URI = "spiffe://shop/client/web"
 OPERATOR_URI = "spiffe://shop/operator/mallory"
@@ -119,7 +121,6 @@ SUPPORTED: dict[str, Callable[[], Files]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", SUPPORTED)
 async def test_members_with_foreign_certificates_exchange_signed_statements(tmp_path: Path, kind: str) -> None:
     directory = mount_secret(tmp_path / "tls", *SUPPORTED[kind]())
@@ -128,7 +129,6 @@ async def test_members_with_foreign_certificates_exchange_signed_statements(tmp_
         await wait_until(lambda: (view := a.member(b.endpoint)) and view.alive and view.get("color") == "red")
 
 
-@pytest.mark.slow
 async def test_longest_chains_can_sign_orders_and_revocations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -352,7 +352,6 @@ def test_tls_roles_require_tls_and_the_same_cluster(tmp_path: Path) -> None:
         GossipConfig(cluster_name="bank", listen="127.0.0.1:0", tls=tmp_path, tls_roles=ROLES)
 
 
-@pytest.mark.slow
 async def test_store_runs_with_the_ids_of_service_accounts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,8 @@ from gossiper.wire import codec
 from gossiper.wire.event_signatures import sign_event, verify_event
 from peerkit.tls.credentials import Tls
 
+pytestmark = pytest.mark.slow
+
 A, B, VICTIM, EVE = "10.0.0.0:7000", "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.2:7001"
 MEMBERS: Final = (A, B, VICTIM, EVE)
 #: An endpoint on the victim's host that no member knows.
@@ -155,7 +157,6 @@ def add_values(state: EndpointState, values: dict[str, VersionedValue], **change
 # -- user events ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ahead_seconds", [0, 80_000])
 @pytest.mark.parametrize("proof", ["none", "own host id", "victim's host id", "copied"])
 def test_forged_event_is_rejected_and_does_not_silence_its_victim(
@@ -247,7 +248,6 @@ def test_members_that_share_a_certificate_can_send_events(cluster: SignedCluster
     assert cluster.list_names(A) == ["3", "4"]
 
 
-@pytest.mark.slow
 def test_events_from_before_and_after_a_renewal_are_accepted(tmp_path: Path) -> None:
     cluster = SignedCluster(tmp_path)
     event = UserEvent(VICTIM, "old", b"", cluster.engines[VICTIM].generation, 1)
@@ -425,7 +425,6 @@ def test_member_cannot_acknowledge_values_in_the_name_of_another(cluster: Signed
 # -- leadership, jobs and ownership -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("signature", ["kept", "attacker's"])
 @pytest.mark.parametrize(
     ("key", "value"),
@@ -553,7 +552,6 @@ def test_forged_admission_revives_a_dead_leader_until_it_is_convicted_again(clus
     assert not cluster.engines[A].leadership.leaders
 
 
-@pytest.mark.slow
 def test_false_votes_and_probe_requests_do_not_convict_a_reachable_member(cluster: SignedCluster) -> None:
     suspects = (SilentMember(VICTIM, cluster.engines[VICTIM].generation, 10**6),)
     for _ in range(RECOVERY_ROUNDS):

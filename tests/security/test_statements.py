@@ -29,6 +29,8 @@ from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.tls.credentials import Tls
 
+pytestmark = pytest.mark.slow
+
 OLD_HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
 
 
@@ -193,7 +195,6 @@ async def test_unknown_endpoint_is_assassinated_some_seconds_after_the_lookup(cl
     await cluster.wait_for_view("10.0.0.9:7000", "LEFT")
 
 
-@pytest.mark.slow
 @secure_cluster_of(5)
 async def test_removal_outlives_its_order_and_both_certificates(cluster: SecureMembers) -> None:
     a, remover, absent, cut_off, dead = cluster.nodes
@@ -233,7 +234,6 @@ async def test_member_cannot_claim_to_replace_another(cluster: SecureMembers) ->
     assert a.member(dead.endpoint) is not None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True])
 @secure_cluster_of(4)
 async def test_chain_of_replacements_reaches_a_member_that_missed_it(cluster: SecureMembers, is_removed: bool) -> None:
@@ -265,7 +265,6 @@ async def test_replacement_omits_inherited_claims_that_it_cannot_prove(cluster: 
     assert export(third, third.endpoint).get("REPLACES") == f"{second.host_id},{second.generation}"
 
 
-@pytest.mark.slow
 @secure_cluster_of(3)
 async def test_another_identity_gets_an_address_only_after_its_member_is_down(cluster: SecureMembers) -> None:
     a, b, victim = cluster.nodes

@@ -23,7 +23,7 @@ from tests.simulation.run import run_seed
 from tests.simulation.sharded.faults import SHARDED_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
-GOSSIP_SEEDS = (14, 100, 101, 104)
+GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
 #: The first of these seeds uses LMDB, and the second uses TLS.
 STORE_SEEDS = (1, 2)
 #: The first of these seeds recycles members, and the others inject faults.
@@ -45,7 +45,7 @@ def test_gossipers_converge_after_faults(seed: int) -> None:
     assert_no_violation(Options(seed=seed, tls=seed % 2 == 1))
 
 
-@pytest.mark.parametrize("seed", STORE_SEEDS)
+@pytest.mark.parametrize("seed", [STORE_SEEDS[0], pytest.param(STORE_SEEDS[1], marks=pytest.mark.slow)])
 def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> None:
     counts = assert_no_violation(
         Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0], tls=seed == STORE_SEEDS[1])
@@ -61,6 +61,7 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
 
 
+@pytest.mark.slow
 def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
     assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
 
@@ -102,6 +103,7 @@ def test_run_is_deterministic(kind: list[str]) -> None:
         assert run_seed(replace(options, seed=9)).digest != local_result.digest
 
 
+@pytest.mark.slow
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.liveness.SILENCE_SECONDS_MIN", 1e9)
     result = CliRunner().invoke(main, ["--seed", "100", "--count", "3", "--seconds", "50"])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from antientropy.cluster.admin import ShardedGossipAdmin
 from peerkit.tls.orders import Order, sign_order
 from tests.antientropy.cluster.test_signed_roster import VICTIM, SecureCluster, in_secure_cluster
@@ -20,11 +22,13 @@ async def crash_and_remove(secure: SecureCluster, seconds: float, *, is_forgotte
     assert VICTIM not in secure.cluster[3].roster.members
 
 
+@pytest.mark.slow
 @in_secure_cluster
 async def test_lookup_finds_a_member_that_gossip_knows(secure: SecureCluster) -> None:
     await crash_and_remove(secure, 20, is_forgotten=False)
 
 
+@pytest.mark.slow
 @in_secure_cluster
 async def test_lookup_finds_a_member_that_gossip_has_forgotten(secure: SecureCluster) -> None:
     await crash_and_remove(secure, 90, is_forgotten=True)

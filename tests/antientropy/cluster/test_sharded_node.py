@@ -204,6 +204,7 @@ async def restore_after_two_repairs(cluster: ShardedCluster) -> None:
     await cluster.start(3)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_backup_that_is_restored_just_before_a_purge_catches_up(cluster: ShardedCluster) -> None:
     with patch.object(Maintenance, "purge", AsyncMock()):
@@ -271,6 +272,7 @@ async def test_replication_factor_changes_with_a_rolling_restart(cluster: Sharde
         cluster.assert_rows_are_on_exactly_their_owners(copies)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_decommission_keeps_enough_nodes(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -305,6 +307,7 @@ async def test_decommission_can_be_cancelled_and_resumes_after_a_crash(cluster: 
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 1
@@ -328,6 +331,7 @@ async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them
     cluster.assert_rows_are_on_exactly_their_owners(1)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_partition_that_accepted_a_write_during_its_repair_is_not_dropped(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
@@ -368,6 +372,7 @@ async def lose_the_only_source(cluster: ShardedCluster) -> None:
     assert 0 < cluster.stores[2].row_count < len(KEYS)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_partly_filled_replicas_do_not_complete_each_other(cluster: ShardedCluster) -> None:
     await lose_the_only_source(cluster)
@@ -384,6 +389,7 @@ async def test_partly_filled_replicas_do_not_complete_each_other(cluster: Sharde
     cluster.assert_rows_are_on_exactly_their_owners(2)
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_gossip_does_not_remove_the_only_complete_replica(cluster: ShardedCluster) -> None:
     await lose_the_only_source(cluster)

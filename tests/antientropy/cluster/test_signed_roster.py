@@ -26,6 +26,8 @@ from peerkit.tls.ca import create_ca
 from peerkit.tls.credentials import Tls
 from peerkit.tls.orders import Order, sign_order
 
+pytestmark = pytest.mark.slow
+
 VICTIM, ATTACKER = ShardedCluster.host_id(2), ShardedCluster.host_id(3)
 
 
@@ -96,7 +98,6 @@ def in_secure_cluster(test: Callable[[SecureCluster], Awaitable[None]]) -> Calla
     return wrapper
 
 
-@pytest.mark.slow
 @in_secure_cluster
 async def test_member_cannot_change_the_partitions_of_another(secure: SecureCluster) -> None:
     roster, victim = secure.cluster[3].roster, secure.victim
@@ -260,7 +261,6 @@ async def test_removal_through_gossip_alone_reaches_the_roster(secure: SecureClu
     await cluster.settle()
 
 
-@pytest.mark.slow
 @in_secure_cluster
 async def test_removal_can_be_repeated_on_a_member_that_rejects_its_proof(secure: SecureCluster) -> None:
     cluster = secure.cluster
@@ -277,7 +277,6 @@ async def test_removal_can_be_repeated_on_a_member_that_rejects_its_proof(secure
     await cluster.settle()
 
 
-@pytest.mark.slow
 @in_secure_cluster
 async def test_members_leave_and_are_replaced_without_an_order(secure: SecureCluster) -> None:
     cluster = secure.cluster

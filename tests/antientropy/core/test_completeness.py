@@ -147,6 +147,7 @@ class Model:
         }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PULL])
 def test_session_completes_under_writes_and_then_no_initial_row_is_missing(mode: RepairMode) -> None:
     # In history 1273, a pass without digests streams the loser of two rows with equal versions.
@@ -157,6 +158,7 @@ def test_session_completes_under_writes_and_then_no_initial_row_is_missing(mode:
         assert not model.session.failures, seed
 
 
+@pytest.mark.slow
 def test_row_that_one_replica_rejects_reaches_the_others_and_the_session_is_incomplete() -> None:
     for seed in range(150):
         model = Model(Random(seed), has_bad_rows=True)

@@ -177,6 +177,7 @@ def test_colliding_tokens_are_reported_separately(strategy: Strategy) -> None:
     assert diff.colliding.tolist() == np.delete(extra.tokens, [3, 4, 5]).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_search_stops_at_row_limit_and_is_complete_up_to_that_token(strategy: Strategy) -> None:
     local_rows, remote_rows = make_diverged_rows(80_000, 5, 0.5)
@@ -354,6 +355,7 @@ def test_items_that_contradict_local_rows_are_discarded(forgery: str) -> None:
     assert Strategy.DESCENT in locator.rows_by_strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_bits", [0, 2, 5, 8])
 def test_checksum_collisions_never_cause_a_wrong_result(check_bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With checksums truncated to a few bits, mixed symbols often pass as single items, but the result is unchanged."""

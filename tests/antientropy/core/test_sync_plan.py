@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import numpy as np
+import pytest
 from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -82,6 +83,7 @@ def test_plan_makes_all_replicas_equal_with_the_fewest_copies(replicas: list[Rep
     assert set(plan.tokens[plan.conflicting].tolist()) == conflicts
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(80), deadline=None)
 @given(st.lists(replica_strategy, min_size=2, max_size=4), st.lists(st.booleans(), min_size=4, max_size=4))
 def test_unknown_digests_never_cause_a_redundant_copy(replicas: list[Replica], uses_sketch: list[bool]) -> None:

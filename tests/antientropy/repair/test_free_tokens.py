@@ -75,6 +75,7 @@ async def test_node_that_takes_over_after_a_purge_is_filled_although_clients_hav
         await check_deletes_are_purged(ring)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_purged", [True, False])
 async def test_takeover_survives_an_incomplete_repair_and_a_restart(has_purged: bool) -> None:
     """The old rows that a new replica received from an unconfirmed repair do not make it stale."""
@@ -111,6 +112,7 @@ async def test_recipe_moves_every_row_to_exactly_its_owners(node_count: int, joi
         await check_deletes_are_purged(ring)
 
 
+@pytest.mark.slow
 async def test_rows_are_stranded_without_the_recipe() -> None:
     async with token_ring(3, 4, keeps_previous_replicas=False) as ring:
         ring.write(make_keys(0, 600))
@@ -184,6 +186,7 @@ async def test_rows_that_were_not_dropped_are_logged_and_dropping_them_unblocks_
 # --- the cost of equal replicas ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens_per_node", [1, 16, 256])
 async def test_equal_replicas_take_two_round_trips_and_read_no_rows_once_the_range_ends_are_known(
     tokens_per_node: int, monkeypatch: pytest.MonkeyPatch

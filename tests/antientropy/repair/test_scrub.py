@@ -127,6 +127,7 @@ class UnreadableStore(MemoryRowStore):
         return super().read(on_open)
 
 
+@pytest.mark.slow
 async def test_scrub_continues_after_store_errors(caplog: pytest.LogCaptureFixture) -> None:
     store = UnreadableStore()
     store.apply(ROWS)

@@ -116,6 +116,7 @@ def test_rows_that_share_a_token_are_read_in_one_view(monkeypatch: pytest.Monkey
     check_scan_with_concurrent_writes(store, store)
 
 
+@pytest.mark.slow
 def test_writes_during_the_scan_do_not_bloat_the_data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(indexed, "_ROWS_PER_READER", 2 * CHUNK_ROWS)
     with LmdbRowStore(tmp_path, durable=False) as store:

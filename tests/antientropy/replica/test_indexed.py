@@ -121,6 +121,7 @@ ranges = st.tuples(tokens, tokens).map(lambda bounds: TokenRange(min(bounds), ma
 )
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=scale_for_soak(20))
 @given(
     batches=st.lists(row_batches, min_size=1, max_size=4),
@@ -223,6 +224,7 @@ def test_epoch_of_a_rebuild_is_persisted(store: Store) -> None:
         assert reopened.root(FULL) == after
 
 
+@pytest.mark.slow
 def test_writes_continue_while_the_index_is_rebuilt(store: Store) -> None:
     """Snapshots match their rows while four threads write and the index is rebuilt with new depths and epochs."""
     store.apply(make_rows(2_000))

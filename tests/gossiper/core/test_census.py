@@ -64,6 +64,7 @@ def make_histories() -> list[list[EndpointState]]:
     return histories
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(20), deadline=None)
 @given(rng=st.randoms(use_true_random=False))
 def test_census_is_independent_of_learning_order(rng: Random) -> None:
@@ -152,6 +153,7 @@ def test_exchange_converges_after_leave_or_address_change(change: str, informed_
     assert get_known_states(initiator) == get_known_states(responder)
 
 
+@pytest.mark.slow
 def test_dead_endpoints_are_omitted_from_heartbeat_column() -> None:
     """Messages barely grow when 30% of the endpoints are dead, because one hash covers all their heartbeats."""
     sizes = {}

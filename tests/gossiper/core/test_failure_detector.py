@@ -100,6 +100,7 @@ def make_windows() -> ArrivalWindows:
 WINDOWS = make_windows()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silence_seconds", [0.5, 1.0, 1.9, 3.7, 20.0, 300.0])
 def test_models_match_scipy_distributions(silence_seconds: float) -> None:
     from scipy import stats  # The import is slow, and every worker collects this file.

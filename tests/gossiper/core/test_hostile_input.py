@@ -178,6 +178,7 @@ def attach_old_signature(cluster: Cluster, forged_state: EndpointState) -> Endpo
     return replace(forged_state, values=(*forged_state.values, *proof.items()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", [lambda _, forged_state: forged_state, sign_as_attacker, attach_old_signature])
 @pytest.mark.parametrize("forgery", sorted(set(FORGERIES) - UNSIGNED_FORGERIES))
 def test_member_cannot_forge_signed_state_of_another(
@@ -199,6 +200,7 @@ def test_member_cannot_forge_signed_state_of_another(
     assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
 
 
+@pytest.mark.slow
 def test_unconfirmed_endpoints_cannot_fill_table_or_prevent_convictions() -> None:
     cluster = make_converged_cluster(3, uses_monitors=True)
     now = int(cluster.now.wall)

@@ -188,6 +188,7 @@ def retire_replacement(cluster: Cluster, replacement: str, departure: str) -> No
     cluster.run(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("departure", ["left", "leaving", "shutdown", "removed", "assassinated", "replaced"])
 def test_replaced_member_does_not_return_after_replacement_departs(departure: str) -> None:
     cluster = make_converged_cluster(4)

@@ -148,6 +148,7 @@ def test_announced_shutdown_is_not_investigated() -> None:
     assert not cluster.sent_counts["EchoRequest"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.1, 0.5, 0.74])
 def test_quickly_restarted_process_is_never_marked_down(seconds: float) -> None:
     cluster = make_monitored_cluster(12)
@@ -223,6 +224,7 @@ def make_mixed_cluster(size: int, step: int) -> tuple[Cluster, list[str]]:
     return cluster, others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [A, B])
 @pytest.mark.parametrize("step", [2, 4])
 def test_mixed_cluster_watches_every_member_and_convicts_only_the_dead(step: int, victim: str) -> None:

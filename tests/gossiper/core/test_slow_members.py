@@ -105,6 +105,7 @@ def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "seconds"), [(0, 40), (5, 19)], ids=["seed", "other member"])
 def test_forming_cluster_waits_longer_after_any_sign_of_slowness(number: int, seconds: int) -> None:
     cluster, member = make_monitored_cluster(10), f"10.0.0.{number}:7000"

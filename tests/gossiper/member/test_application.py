@@ -71,6 +71,7 @@ def wait_until_all_alive(*members: AsyncGossiper | Gossiper) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("services", [(), (lambda _server: None,)], ids=["alone", "with services"])
 async def test_member_with_a_blocked_event_loop_is_up_but_not_serving(observer: Gossiper, services: Any) -> None:
     async with AsyncGossiper(make_config(observer.endpoint), services=services) as node:
@@ -147,6 +148,7 @@ def test_blocking_api_works_across_threads(observer: Gossiper) -> None:
         node.publish({"a": "1"})
 
 
+@pytest.mark.slow
 def test_concurrent_readers_see_atomic_updates(observer: Gossiper) -> None:
     """No reader sees a partial update, because values that are published together share one version."""
     done = threading.Event()
@@ -380,6 +382,7 @@ def test_help_shows_every_setting() -> None:
     assert [field.name for field in dataclasses.fields(GossipConfig) if f" {field.name}: " not in text] == []
 
 
+@pytest.mark.slow
 def test_running_member_announces_its_shutdown_at_interpreter_exit(observer: Gossiper) -> None:
     program = f"""
 import sys

@@ -163,6 +163,7 @@ def test_methods_of_test_clusters_reject_invalid_arguments() -> None:
         assert finish(find_problems(cluster, CLUSTER_KINDS, lambda: cluster.nodes)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [field.name for field in dataclasses.fields(GossipConfig)])
 @pytest.mark.parametrize("build", [GossipConfig, GossipConfig.from_env, Gossiper, AsyncGossiper, MemoryCluster])
 def test_setting_of_wrong_type_is_a_type_error(build: Callable[..., object], setting: str) -> None:

@@ -82,6 +82,7 @@ async def test_calls_are_limited_and_share_one_deadline(cluster: Members, monkey
     assert len(called_peers) == 4
 
 
+@pytest.mark.slow
 @cluster_of(16)
 async def test_connections_for_an_explanation_are_closed_again(cluster: Members) -> None:
     a = cluster.nodes[-1]

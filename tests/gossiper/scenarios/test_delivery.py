@@ -33,6 +33,7 @@ async def start_script(cluster: Members, *, age_seconds: float = 0.0) -> AsyncGo
     return script
 
 
+@pytest.mark.slow
 @ENDINGS
 @pytest.mark.parametrize("age_seconds", [0, 0.005, 2])
 @cluster_of(6)
@@ -82,6 +83,7 @@ async def test_values_of_member_that_stops_silently_arrive(cluster: Members) -> 
     ] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "hang", "stop"])
 @pytest.mark.parametrize("stops", [False, True])
 @cluster_of(9)
@@ -116,6 +118,7 @@ async def test_member_that_has_just_started_receives_broadcast(cluster: Members,
     assert list_heard(cluster, newcomer) == ["after"]
 
 
+@pytest.mark.slow
 @ENDINGS
 @pytest.mark.parametrize("action", ["broadcast", "published"])
 @pytest.mark.parametrize("age_seconds", [0, 7])
@@ -174,7 +177,7 @@ async def test_broadcast_that_reaches_nobody_is_logged(cluster: Members, caplog:
     await cluster.wait_until(lambda: "1 broadcast(s) reached no other member" in caplog.text)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

@@ -35,6 +35,7 @@ async def test_unreachable_advertised_address_is_reported(
     assert count_warnings(caplog, f"{advertised} contacts this node") == 2
 
 
+@pytest.mark.slow
 @cluster_of(3)
 async def test_loss_of_large_packets_is_reported(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
     _, a, b = cluster.nodes

@@ -236,6 +236,7 @@ async def test_replaced_pods_are_forgotten(cluster: Members) -> None:
     assert events == ["joined", "alive", "forgotten: silent"], "the pod should be forgotten exactly once"
 
 
+@pytest.mark.slow
 @cluster_of(4, forget_seconds=60.0)
 async def test_members_that_forgot_each_other_reconnect(cluster: Members) -> None:
     a, b, c, d = cluster.nodes
@@ -362,6 +363,7 @@ async def test_failed_replacement_leaves_old_member_in_place(cluster: Members, f
     await cluster.converged(timeout_seconds=400)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absence", ["cut off", "restarts twice"])
 @cluster_of(4)
 async def test_replaced_member_does_not_return_through_absent_peer(cluster: Members, absence: str) -> None:

@@ -107,6 +107,7 @@ async def test_tombstones_give_way_to_the_size_limit(cluster: Members) -> None:
 # -- more states than fit into one message ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_per_second", [None, 125_000], ids=["fast link", "1 Mbit/s"])
 @cluster_of(MEMBER_COUNT)
 async def test_newcomer_joins_members_with_full_metadata(cluster: Members, bytes_per_second: int | None) -> None:
@@ -132,6 +133,7 @@ async def test_newcomer_joins_members_with_full_metadata(cluster: Members, bytes
 # -- keys that come and go --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_modes
 @pytest.mark.parametrize("ttl_seconds", [None, 2.0])
 @cluster_of(3)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
 from gossiper.testing import MemoryCluster, run
 
 
+@pytest.mark.slow
 def test_new_node_remembers_members_that_died_before_it_joined() -> None:
     """A new node counts dead members as its peers do, so that it cannot mistake a minority for a majority."""
 

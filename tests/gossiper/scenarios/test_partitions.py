@@ -75,6 +75,7 @@ async def test_delayed_and_reordered_values_leave_no_gap(cluster: Members) -> No
     await cluster.assert_stays_converged(20)
 
 
+@pytest.mark.slow
 @cluster_of(18)
 async def test_many_members_that_hang_simultaneously_are_convicted(cluster: Members) -> None:
     """Probes to hung members must not exhaust the in-flight limit, because suspicions still have to be sent."""

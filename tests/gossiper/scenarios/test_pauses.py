@@ -83,6 +83,7 @@ async def test_rounds_stay_on_schedule(cluster: Members) -> None:
     assert count_rounds(member) == rounds_before + 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("days", [10, 0.5, -20_000])
 @pytest.mark.parametrize("corrected_count", [2, 3])
 @cluster_of(0)

@@ -163,6 +163,7 @@ async def test_late_reply_from_seed_has_no_effect(cluster: Members) -> None:
     await cluster.assert_stays_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 8])
 @pytest.mark.parametrize("seed", range(6))
 @cluster_of(0)
@@ -332,6 +333,7 @@ async def start_two_clusters(
     return first_cluster, second_cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settled_seconds", "after_seconds"), [(0, 20), (100, 0.1)], ids=["young", "old"])
 @cluster_of(0)
 async def test_address_reused_by_other_cluster_does_not_merge_clusters(

@@ -230,6 +230,7 @@ def test_differences_reports_liveness_version_and_generation() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_same_seed_produces_same_traffic() -> None:
     async def scenario(seed: int) -> list[tuple[tuple[str, str], int]]:
         async with MemoryCluster(seed=seed) as cluster:

@@ -36,6 +36,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Driver]:
         driver.close()
 
 
+@pytest.mark.slow
 def test_partition_separates_both_directions_until_healed(cluster: Driver) -> None:
     first, second, third, fourth = (cluster.start_node() for _ in range(4))
     cluster.converged()
@@ -57,6 +58,7 @@ def test_invalid_partition_is_rejected(cluster: Driver) -> None:
     cluster.converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_cluster_can_be_joined_after_all_original_nodes_have_ended(cluster: Driver, end: str) -> None:
     originals = [cluster.start_node(), cluster.start_node()]

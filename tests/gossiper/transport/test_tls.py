@@ -213,6 +213,7 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority)
             assert (await send_echo(a.endpoint, old, b.endpoint, b.generation)).startswith("UNAVAILABLE")
 
 
+@pytest.mark.slow
 async def test_running_cluster_enables_tls_with_rolling_restarts(authority: Authority, tmp_path: Path) -> None:
     """Each node is restarted twice, and the nodes can reach each other at every step."""
 

@@ -240,6 +240,7 @@ def test_messages_round_trip_with_a_deterministic_encoding(message: Message) -> 
     assert codec.encode(decoded) == data
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(80), deadline=None)
 @given(mutated_messages())
 def test_mutated_bytes_are_valid_or_rejected_with_a_known_reason(case: tuple[type[Message], bytes]) -> None:

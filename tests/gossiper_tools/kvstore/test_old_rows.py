@@ -100,6 +100,7 @@ def test_node_bootstraps_if_replace_is_given_on_a_later_start() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_minority_partition_cannot_replace_or_remove_nodes() -> None:
     """A minority cannot change the replica set, because both sides of the partition could then accept writes."""
 
@@ -217,6 +218,7 @@ def test_bootstrap_does_not_wait_for_a_removed_node() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_node_may_leave_if_the_remaining_nodes_form_a_majority() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3, 4)

@@ -121,6 +121,7 @@ def test_member_may_restart_alone_with_the_flag_only_after_its_replacement() -> 
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_flag", [True, False])
 def test_replacement_waits_for_the_last_holder_across_restarts_and_without_a_timeout(keeps_flag: bool) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -152,6 +153,7 @@ def test_nodes_that_join_together_do_not_vouch_for_each_other() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_that_replace_together_do_not_vouch_for_each_other() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3, 4, 5, replication_factor=5)
@@ -167,6 +169,7 @@ def test_nodes_that_replace_together_do_not_vouch_for_each_other() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_wiped_seeds_that_found_a_cluster_see_the_old_rows_as_soon_as_they_meet_their_holder() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -217,6 +220,7 @@ def test_node_cannot_leave_while_another_is_fetching_rows() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["rows", ""], ids=["rows", "data directory without the marker"])
 def test_backup_from_just_before_a_crash_is_recognized(part: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -269,6 +273,7 @@ def test_removed_node_that_kept_running_serves_no_old_rows_when_it_rejoins(is_pu
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["new host id", "same host id", "replace"])
 def test_node_that_ran_on_an_empty_directory_does_not_trust_its_original_one(variant: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -298,6 +303,7 @@ def test_node_that_ran_on_an_empty_directory_does_not_trust_its_original_one(var
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True], ids=["restarts", "resumes"])
 def test_replaced_node_cannot_use_its_old_majority(is_paused: bool) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -344,6 +350,7 @@ async def lose_track_of_node_1(nodes: SimulatedNodes, cause: str) -> None:
     await nodes.start(2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["address taken", "saved peers expired"])
 def test_node_that_gossip_has_forgotten_is_still_waited_for(cause: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -390,6 +397,7 @@ def test_backup_from_before_a_repair_is_recognized() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_cluster_without_a_complete_node_recovers_after_the_missing_one_is_removed() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -427,6 +435,7 @@ def test_requests_succeed_while_nodes_join_restart_and_move() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["decommission", "removenode"])
 def test_writes_of_a_retired_node_are_copied_although_the_replication_factor_still_counts_it(operation: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
@@ -448,6 +457,7 @@ def test_writes_of_a_retired_node_are_copied_although_the_replication_factor_sti
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_node_cannot_leave_until_the_writes_of_a_removed_one_are_copied() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3, 4, 5, replication_factor=5)
@@ -613,6 +623,7 @@ def test_write_that_one_read_has_returned_is_returned_by_every_later_read() -> N
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_only_the_majority_accepts_writes_after_the_minority_has_tried_to_replace_a_node() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)

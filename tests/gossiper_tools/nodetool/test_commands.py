@@ -410,7 +410,7 @@ async def test_status_wait_times_out_if_the_node_is_unreachable(run: Run) -> Non
     result.assert_error(1, "0.3 s", f"127.0.0.1:{port}", "connection refused")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("is_terminal", [False, True])
 async def test_status_watch_runs_until_ctrl_c(is_terminal: bool) -> None:
     gossip = FakeGossip()

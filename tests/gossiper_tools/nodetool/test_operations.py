@@ -238,6 +238,7 @@ OPERATIONS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", OPERATIONS, ids=lambda arguments: arguments[0])
 @pytest.mark.parametrize(
     ("code", "status", "line"),

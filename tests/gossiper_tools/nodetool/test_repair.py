@@ -394,6 +394,7 @@ async def test_unknown_state_from_a_newer_node_is_shown_but_not_treated_as_final
     result.assert_error(1, f"127.0.0.1:{port}", "outcome")
 
 
+@pytest.mark.slow
 async def test_repair_is_cancelled_when_the_node_stops_responding(repair: Run) -> None:
     service = FakeRepairService(updates=[STARTING], should_block=True)
     async with serve_node(service, FakeGossip(is_unresponsive=True)) as port:
@@ -402,6 +403,7 @@ async def test_repair_is_cancelled_when_the_node_stops_responding(repair: Run) -
     result.assert_error(5, f"127.0.0.1:{port}", "responding", "47249135", "repair_admin history")
 
 
+@pytest.mark.slow
 async def test_command_keeps_waiting_without_updates_while_the_node_responds(repair: Run) -> None:
     service = FakeRepairService(updates=[STARTING], should_block=True)
     gossip = FakeGossip(on_second_request=service.resume_event.set)
@@ -456,7 +458,7 @@ async def test_closed_output_pipe_cancels_the_repair() -> None:
     assert re.fullmatch(r"nodetool: .*pipe.*cancelled.*\n", err.decode())
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_output_write_error_cancels_the_repair() -> None:
     running_service = FakeRepairService(updates=[STARTING], should_block=True)
     errors = []
@@ -539,7 +541,7 @@ async def test_progress_bar_is_shown_only_on_a_terminal() -> None:
     assert re.search(TIMESTAMP_PATTERN + "Starting repair of kv\n", json_result[2])
 
 
-@pytest.mark.process
+@pytest.mark.slow
 async def test_status_is_colored_only_on_a_terminal() -> None:
     live_node = gossip_pb2.EndpointView(endpoint="127.0.0.1:7000", liveness=gossip_pb2.LIVENESS_ALIVE)
     live_node.states.add(key="STATUS", value="NORMAL,5", version=16)

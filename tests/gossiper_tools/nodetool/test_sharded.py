@@ -124,6 +124,7 @@ async def cluster(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Cluster]:
     await asyncio.gather(*(node.stop() for node in started.nodes))
 
 
+@pytest.mark.slow
 async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) -> None:
     node = await cluster.add(2)
     assert "has not been created: waiting for 2 nodes" in (await cluster.run(node, "status")).out
@@ -173,6 +174,7 @@ async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
     assert states == {node.gossiper.endpoint: "normal", endpoint: "joining"}
 
 
+@pytest.mark.slow
 async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster) -> None:
     (node,) = await cluster.start(1, 1)
     other = await cluster.add(1)
@@ -262,6 +264,7 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
     assert (await cluster.query(node, "status"))["warnings"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forget_seconds", [0, 1])
 async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Path, forget_seconds: int) -> None:
     authority = Authority(tmp_path, "test")

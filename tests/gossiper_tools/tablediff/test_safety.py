@@ -116,6 +116,7 @@ def test_column_in_an_unknown_form_is_not_overwritten(new_database: NewDatabase)
         apply_repair(a, b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [P, M, S])
 def test_memory_does_not_grow_with_the_size_of_the_difference(new_database: NewDatabase, kind: str) -> None:
     body = "printf('%.*c', 1000000, 'x')" if kind == S else "repeat('x', 1000000)"
@@ -406,6 +407,7 @@ def test_invalid_enum_value_is_not_taken_for_an_empty_member(new_database: NewDa
         compare(a, b, table="t")
 
 
+@pytest.mark.slow
 def test_widest_sqlite_table_is_repaired(new_database: NewDatabase) -> None:
     table = f"create table t (id int primary key, {', '.join(f'c{number}' for number in range(1999))})"
     a, b = (new_database(S, table, f"insert into t (id, c1998) values (1, {n}), ({n}, 0)") for n in (2, 3))

@@ -104,6 +104,7 @@ def test_rows_blocked_by_foreign_keys_are_skipped_and_reported(new_database: New
     assert run_sql(b, "select * from t") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_self_referencing_rows_are_repaired_across_batches(new_database: NewDatabase, kind: str) -> None:
     """A chain of rows that reference each other is repaired even if it is longer than one batch."""

@@ -66,6 +66,7 @@ def test_any_text_is_accepted(url: str, message: str) -> None:
     redact(message, url)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:'passwd' is deprecated")
 @pytest.mark.parametrize("template", TEMPLATES)
 @pytest.mark.usefixtures("without_system_certificates")
@@ -86,6 +87,7 @@ def test_password_is_neither_shown_nor_taken_for_another_part(template: str, pas
     _assert_hidden("".join(traceback.format_exception(raised.value)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("template", URL_TEMPLATES)
 @given(password=PASSWORDS)
 def test_encoded_password_reaches_the_driver(template: str, password: str) -> None:

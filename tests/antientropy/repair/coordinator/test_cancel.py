@@ -108,6 +108,7 @@ async def test_cancel_releases_all_resources(method: str, is_request: bool) -> N
         assert cluster.is_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Compare", "Push", "Verify"])
 async def test_service_stop_releases_all_resources(method: str) -> None:
     async with memory_cluster(*make_stores(3)) as cluster:

@@ -238,6 +238,7 @@ async def test_late_writes_do_not_resurrect_purged_rows(scenario: Scenario) -> N
     await scenario.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", ALL_NODES)
 async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenario, coordinator: int) -> None:
     cluster = scenario.cluster

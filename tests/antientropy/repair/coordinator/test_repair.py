@@ -847,6 +847,7 @@ def make_epoch_response(epoch: int) -> pb.CompareResponse:
     return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, epoch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_response", "expected_text"),
     [
@@ -900,6 +901,7 @@ async def test_replica_without_a_history_rejects_a_harmful_purge_claim(row_count
         assert cluster[0].rows() == cluster[1].rows()
 
 
+@pytest.mark.slow
 @patch.object(limits, "LEASE_SECONDS", 3.0)
 @patch.object(limits, "LEASE_RENEWAL_SECONDS", 0.25)
 async def test_heartbeats_keep_session_alive_during_slow_apply(monkeypatch: pytest.MonkeyPatch) -> None:

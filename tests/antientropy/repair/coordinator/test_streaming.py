@@ -84,6 +84,7 @@ def read_keys(store: MemoryRowStore) -> set[bytes]:
     return set(store._table.rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS)
 @pytest.mark.parametrize("fault", ["too large to send", "too large to accept", "rejected", "corrupt"])
 async def test_bad_row_is_reported_by_key_and_the_others_are_repaired(fault: str, source: int, target: int) -> None:
@@ -206,6 +207,7 @@ def test_expired_tombstones_are_not_read_for_streaming() -> None:
     assert set(read_rows(store, tokens, SkippedRows(), np.full(256, 5, np.uint64))) == set(rows[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
 @pytest.mark.parametrize("source", [0, 1])
 async def test_writes_while_a_repair_waits_do_not_grow_the_files(

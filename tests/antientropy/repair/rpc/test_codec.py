@@ -112,6 +112,7 @@ def test_root_digest_must_be_16_bytes_unless_count_is_zero() -> None:
             codec.decode_root(digest, count)
 
 
+@pytest.mark.slow
 @given(st.lists(U64, min_size=256, max_size=256), U64, U64)
 def test_purge_watermarks_round_trip_for_buckets_in_range(watermarks: list[int], token: int, other_token: int) -> None:
     token_range = TokenRange(min(token, other_token), max(token, other_token))

@@ -149,6 +149,7 @@ def test_throttled_transfer_to_down_replica_fails_promptly() -> None:
     run(scenario(), limit_seconds=10_000)
 
 
+@pytest.mark.slow
 async def test_diff_traffic_is_throttled_on_both_sides() -> None:
     stores = [MemoryRowStore(), MemoryRowStore()]
     for store in stores:

@@ -72,7 +72,7 @@ def test_watch_exits_when_tables_drift(new_database: NewDatabase, capsys: pytest
     assert main(["watch", url, other, "--table", "orders", "--every", "0s"]) == 2
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_watch_with_webhook_reports_drift_and_keeps_running(
     new_database: NewDatabase, stop_signal: signal.Signals
@@ -137,7 +137,7 @@ def test_failure_is_not_hidden_by_differing_rows(new_database: NewDatabase) -> N
     assert main(["watch", *urls, "--lag", "0", "--table", "missing", "--table", "orders"]) == 4
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_rejected_table_is_reported_until_it_recovers(new_database: NewDatabase) -> None:
     urls = new_database("sqlite", *ORDERS), new_database("sqlite", *ORDERS)
     address = f"127.0.0.1:{_find_free_port()}"
@@ -160,7 +160,7 @@ def test_rejected_table_is_reported_until_it_recovers(new_database: NewDatabase)
         assert 'tablediff_comparison_failed{table="orders"} 0.0' in read_metrics()
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_closed_output_is_reported(new_database: NewDatabase) -> None:
     urls = new_database("sqlite", *ORDERS), new_database("sqlite", ORDERS[0])
     reader, writer = os.pipe()
