@@ -219,11 +219,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS_TO_PROTO)
 
     @_rpc
-    async def GetSeeds(self, _: admin_pb2.GetSeedsRequest) -> admin_pb2.GetSeedsResponse:  # noqa: N802
-        """Return the current seeds, excluding this node."""
-        return admin_pb2.GetSeedsResponse(seeds=self._exclude_local(self._node.info().seeds))
-
-    @_rpc
     async def Explain(self, request: admin_pb2.ExplainRequest) -> admin_pb2.ExplainResponse:  # noqa: N802
         """Explain why this node considers an endpoint UP or DOWN."""
         explanation = await self._node.explain(request.endpoint)
@@ -398,14 +393,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             removed=self._exclude_local(result.removed),
             errors=result.errors,
         )
-
-    @_rpc
-    async def WaitSettled(self, request: admin_pb2.WaitSettledRequest) -> admin_pb2.WaitSettledResponse:  # noqa: N802
-        """Wait until the cluster view stops changing."""
-        _check_timeout(request.timeout_seconds)
-        self._require_gossip()
-        is_settled = await self._node.wait_settled(timeout_seconds=request.timeout_seconds)
-        return admin_pb2.WaitSettledResponse(settled=is_settled)
 
     @_rpc
     async def Broadcast(self, request: admin_pb2.BroadcastRequest) -> admin_pb2.BroadcastResponse:  # noqa: N802

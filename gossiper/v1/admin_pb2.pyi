@@ -361,43 +361,6 @@ class CounterView(_message.Message):
 Global___CounterView: _TypeAlias = CounterView  # noqa: Y015
 
 @_typing.final
-class GetSeedsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetSeedsRequest: _TypeAlias = GetSeedsRequest  # noqa: Y015
-
-@_typing.final
-class GetSeedsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SEEDS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def seeds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The current seeds, excluding the responding node."""
-
-    def __init__(
-        self,
-        *,
-        seeds: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["seeds", b"seeds"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetSeedsResponse: _TypeAlias = GetSeedsResponse  # noqa: Y015
-
-@_typing.final
 class LeaveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -902,45 +865,6 @@ class ReloadSeedsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReloadSeedsResponse: _TypeAlias = ReloadSeedsResponse  # noqa: Y015
-
-@_typing.final
-class WaitSettledRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
-    timeout_seconds: _builtins.float
-    """The maximum time to wait. Must be above 0 and at most one hour."""
-    def __init__(
-        self,
-        *,
-        timeout_seconds: _builtins.float = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["timeout_seconds", b"timeout_seconds"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___WaitSettledRequest: _TypeAlias = WaitSettledRequest  # noqa: Y015
-
-@_typing.final
-class WaitSettledResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SETTLED_FIELD_NUMBER: _builtins.int
-    settled: _builtins.bool
-    def __init__(
-        self,
-        *,
-        settled: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["settled", b"settled"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___WaitSettledResponse: _TypeAlias = WaitSettledResponse  # noqa: Y015
 
 @_typing.final
 class BroadcastRequest(_message.Message):

@@ -49,11 +49,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.FromString,
                 _registered_method=True)
-        self.GetSeeds = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/GetSeeds',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.GetSeedsRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.GetSeedsResponse.FromString,
-                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/Explain',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.ExplainRequest.SerializeToString,
@@ -109,11 +104,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.ReloadSeedsRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.ReloadSeedsResponse.FromString,
                 _registered_method=True)
-        self.WaitSettled = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/WaitSettled',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.WaitSettledRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.WaitSettledResponse.FromString,
-                _registered_method=True)
         self.Broadcast = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/Broadcast',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.BroadcastRequest.SerializeToString,
@@ -138,12 +128,6 @@ class GossipAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetNodeInfo(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetSeeds(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,13 +215,6 @@ class GossipAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def WaitSettled(self, request, context):
-        """Waits until the known endpoints and their liveness stop changing.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Broadcast(self, request, context):
         """Sends a user event to the application on every node.
         """
@@ -262,11 +239,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.GetNodeInfo,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.SerializeToString,
-            ),
-            'GetSeeds': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetSeeds,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.GetSeedsRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.GetSeedsResponse.SerializeToString,
             ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
@@ -322,11 +294,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.ReloadSeeds,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.ReloadSeedsRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.ReloadSeedsResponse.SerializeToString,
-            ),
-            'WaitSettled': grpc.unary_unary_rpc_method_handler(
-                    servicer.WaitSettled,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.WaitSettledRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.WaitSettledResponse.SerializeToString,
             ),
             'Broadcast': grpc.unary_unary_rpc_method_handler(
                     servicer.Broadcast,
@@ -415,33 +382,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/GetNodeInfo',
             gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetSeeds(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/GetSeeds',
-            gossiper_dot_v1_dot_admin__pb2.GetSeedsRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.GetSeedsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -739,33 +679,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/ReloadSeeds',
             gossiper_dot_v1_dot_admin__pb2.ReloadSeedsRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.ReloadSeedsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def WaitSettled(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/WaitSettled',
-            gossiper_dot_v1_dot_admin__pb2.WaitSettledRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.WaitSettledResponse.FromString,
             options,
             channel_credentials,
             insecure,

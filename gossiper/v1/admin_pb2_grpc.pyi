@@ -35,7 +35,6 @@ class GossipAdminServiceStub:
     """Returns the node's view of the cluster. nodetool status, gossipinfo and describecluster are built on it."""
     GetFailureDetector: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetFailureDetectorRequest, _admin_pb2.GetFailureDetectorResponse]
     GetNodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetNodeInfoRequest, _admin_pb2.GetNodeInfoResponse]
-    GetSeeds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSeedsRequest, _admin_pb2.GetSeedsResponse]
     Explain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
@@ -65,8 +64,6 @@ class GossipAdminServiceStub:
     """Applies a signed revocation list, which then spreads to all members."""
     ReloadSeeds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]
     """Reloads all seed files and DNS names."""
-    WaitSettled: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WaitSettledRequest, _admin_pb2.WaitSettledResponse]
-    """Waits until the known endpoints and their liveness stop changing."""
     Broadcast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]
     """Sends a user event to the application on every node."""
 
@@ -77,7 +74,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Returns the node's view of the cluster. nodetool status, gossipinfo and describecluster are built on it."""
     GetFailureDetector: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetFailureDetectorRequest, _admin_pb2.GetFailureDetectorResponse]  # type: ignore[assignment]
     GetNodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetNodeInfoRequest, _admin_pb2.GetNodeInfoResponse]  # type: ignore[assignment]
-    GetSeeds: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSeedsRequest, _admin_pb2.GetSeedsResponse]  # type: ignore[assignment]
     Explain: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]  # type: ignore[assignment]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
@@ -107,8 +103,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Applies a signed revocation list, which then spreads to all members."""
     ReloadSeeds: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]  # type: ignore[assignment]
     """Reloads all seed files and DNS names."""
-    WaitSettled: _aio.UnaryUnaryMultiCallable[_admin_pb2.WaitSettledRequest, _admin_pb2.WaitSettledResponse]  # type: ignore[assignment]
-    """Waits until the known endpoints and their liveness stop changing."""
     Broadcast: _aio.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]  # type: ignore[assignment]
     """Sends a user event to the application on every node."""
 
@@ -134,13 +128,6 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetNodeInfoRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetNodeInfoResponse, _abc.Awaitable[_admin_pb2.GetNodeInfoResponse]]: ...
-
-    @_abc_1.abstractmethod
-    def GetSeeds(
-        self,
-        request: _admin_pb2.GetSeedsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.GetSeedsResponse, _abc.Awaitable[_admin_pb2.GetSeedsResponse]]: ...
 
     @_abc_1.abstractmethod
     def Explain(
@@ -236,14 +223,6 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReloadSeedsResponse, _abc.Awaitable[_admin_pb2.ReloadSeedsResponse]]:
         """Reloads all seed files and DNS names."""
-
-    @_abc_1.abstractmethod
-    def WaitSettled(
-        self,
-        request: _admin_pb2.WaitSettledRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.WaitSettledResponse, _abc.Awaitable[_admin_pb2.WaitSettledResponse]]:
-        """Waits until the known endpoints and their liveness stop changing."""
 
     @_abc_1.abstractmethod
     def Broadcast(

@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from gossiper_tools.nodetool.members import list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.render import (
-    AddressFormatter,
-)
 from gossiper_tools.nodetool.ring import ring_state_to_json
 from peerkit.logs import escape_unprintable
 
@@ -63,11 +60,11 @@ def cluster_to_json(
     }
 
 
-def format_describecluster(content: Mapping[str, Any], addresses: AddressFormatter) -> str:
+def format_describecluster(content: Mapping[str, Any]) -> str:
     """Format ``describecluster`` as Cassandra does, without the snitch and the partitioner, which do not apply."""
     lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", "\tSchema versions:"]
     for version in content["schema_versions"]:
-        endpoints = ", ".join(map(addresses.format, version["endpoints"]))
+        endpoints = ", ".join(map(escape_unprintable, version["endpoints"]))
         lines += [f"\t\t{escape_unprintable(version['schema'])}: [{endpoints}]", ""]
     lines.append("Stats for all nodes:")
     lines += [f"\t{name.capitalize()}: {count}" for name, count in content["node_counts"].items()]
@@ -103,5 +100,4 @@ def describecluster(options: Options) -> None:
         replicas = node.describe_replicas()
         ring = node.describe_ring()
     content = cluster_to_json(view, replicas, ring)
-    addresses = options.create_address_formatter(member.endpoint for member in list_members(view, ring))
-    options.show(content, format_describecluster(content, addresses))
+    options.show(content, format_describecluster(content))

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
+from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
-    AddressFormatter,
     address_sort_key,
     message_to_dict,
 )
@@ -31,12 +30,12 @@ _STATE_ORDER: Final = (
 )
 
 
-def format_gossipinfo(view: GetClusterViewResponse, addresses: AddressFormatter) -> str:
+def format_gossipinfo(view: GetClusterViewResponse) -> str:
     """Format ``gossipinfo`` as Cassandra does: each address, followed by its indented states."""
     lines = []
     for endpoint in sorted(view.endpoints, key=lambda endpoint: address_sort_key(endpoint.endpoint)):
         lines += [
-            addresses.format(endpoint.endpoint),
+            escape_unprintable(endpoint.endpoint),
             f"  generation:{endpoint.generation}",
             f"  heartbeat:{endpoint.heartbeat}",
         ]
@@ -64,10 +63,8 @@ def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
 
 @node_command(
     "nodetool gossipinfo",
-    "nodetool gossipinfo -pp",
     "nodetool gossipinfo --output json | jq '.endpoints[].generation'",
 )
-@resolve_option
 def gossipinfo(options: Options) -> None:
     """Show the gossip state of every endpoint.
 
@@ -75,5 +72,4 @@ def gossipinfo(options: Options) -> None:
     """
     with connect(options) as node:
         view = node.query("GetClusterView")
-    addresses = options.create_address_formatter(endpoint.endpoint for endpoint in view.endpoints)
-    options.show(gossipinfo_to_json(view), format_gossipinfo(view, addresses))
+    options.show(gossipinfo_to_json(view), format_gossipinfo(view))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -12,7 +11,6 @@ import click
 from gossiper_tools.nodetool.members import Member, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
-    AddressFormatter,
     address_sort_key,
     format_bytes,
     format_field,
@@ -46,11 +44,6 @@ def _find_local_member(view: GetClusterViewResponse, ring: DescribeRingResponse 
             members = (member for member in list_members(view, ring) if member.endpoint == view.local_endpoint)
             return next(members, Member.from_view(endpoint))
     return None
-
-
-def _format_counter(value: float) -> str:
-    """Format a counter value, without a decimal point if it is an integer."""
-    return str(int(value)) if math.isfinite(value) and value == int(value) else f"{value:g}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,12 +99,7 @@ class ReplicaSummary:
 
 
 def format_info(
-    info: GetNodeInfoResponse,
-    local_member: Member | None,
-    replica_summaries: Sequence[ReplicaSummary] = (),
-    *,
-    show_tokens: bool = False,
-    show_counters: bool = False,
+    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary] = ()
 ) -> str:
     """Format ``info`` as Cassandra does, omitting the JVM fields and appending gossip and repair fields."""
     values = {} if local_member is None else local_member.values
@@ -132,12 +120,8 @@ def format_info(
         lines.append(format_field("Partitions", format_partition_counts(ring_member)))
     elif not tokens:
         lines.append(format_field("Token", "(node is not joined to the cluster)"))
-    elif show_tokens:
-        lines += [format_field("Token", escape_unprintable(token)) for token in tokens]
-    elif len(tokens) == 1:
-        lines.append(format_field("Token", escape_unprintable(tokens[0])))
     else:
-        lines.append(format_field("Token", f"(invoke with -T/--tokens to see all {len(tokens)} tokens)"))
+        lines += [format_field("Token", escape_unprintable(token)) for token in tokens]
     status = "" if local_member is None else local_member.status
     if local_member is not None and ring_member is not None and local_member.state[1] == "joining":
         status = "BOOT"
@@ -158,8 +142,6 @@ def format_info(
         lines += summary.format_lines()
     if info.failure:
         lines.append(format_field("Stopped because", escape_unprintable(info.failure)))
-    if show_counters:
-        lines += [f"{escape_unprintable(counter.name)} {_format_counter(counter.value)}" for counter in info.counters]
     return "\n".join(lines)
 
 
@@ -183,10 +165,8 @@ def info_to_json(
     }
 
 
-@node_command("nodetool info", "nodetool info --counters", "nodetool info --output json | jq .load_bytes")
-@click.option("-T", "--tokens", "show_tokens", is_flag=True, help="Show all tokens.")
-@click.option("-c", "--counters", "show_counters", is_flag=True, help="Show all counters of the node, one per line.")
-def info(options: Options, *, show_tokens: bool, show_counters: bool) -> None:
+@node_command("nodetool info", "nodetool info --output json | jq .load_bytes")
+def info(options: Options) -> None:
     """Show the node's identity, load and uptime."""
     with connect(options) as node:
         node_info = node.query("GetNodeInfo")
@@ -194,15 +174,15 @@ def info(options: Options, *, show_tokens: bool, show_counters: bool) -> None:
         replicas = node.describe_replicas()
         summaries = node.try_summarize_repairs() if replicas else None
     replica_summaries = [ReplicaSummary.from_responses(replica, summaries) for replica in replicas]
-    text = format_info(node_info, local_member, replica_summaries, show_tokens=show_tokens, show_counters=show_counters)
+    text = format_info(node_info, local_member, replica_summaries)
     options.show(info_to_json(node_info, local_member, replica_summaries), text)
 
 
-def format_failuredetector(response: GetFailureDetectorResponse, addresses: AddressFormatter) -> str:
+def format_failuredetector(response: GetFailureDetectorResponse) -> str:
     """Format the phi of each endpoint as a table, followed by a note if this node does not measure all of them."""
     endpoints = sorted(response.endpoints, key=lambda view: address_sort_key(view.endpoint))
     lines = format_table(
-        [("Endpoint", "Phi"), *((addresses.format(view.endpoint), _format_phi(view)) for view in endpoints)]
+        [("Endpoint", "Phi"), *((escape_unprintable(view.endpoint), _format_phi(view)) for view in endpoints)]
     )
     if any(view.detector == _UNMEASURED_DETECTOR for view in endpoints):
         lines += ["", "Note: this node measures phi only for the endpoints that it watches or probes."]
@@ -234,17 +214,15 @@ def failuredetector(options: Options) -> None:
             "s, because its own process was paused",
             err=True,
         )
-    # Include the node's own address, although it has no row, so that ports are shown exactly when `status` shows them.
-    addresses = options.create_address_formatter([node_info.endpoint, *(view.endpoint for view in response.endpoints)])
     content = message_to_dict(response)
     content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     for endpoint in content["endpoints"]:
         if endpoint["detector"] == _UNMEASURED_DETECTOR:
             endpoint.update(dict.fromkeys(("phi", "interval_mean_seconds", "silence_seconds", "timeout_seconds")))
-    options.show(content, format_failuredetector(response, addresses))
+    options.show(content, format_failuredetector(response))
 
 
-def format_replica(replica: DescribeReplicaResponse, addresses: AddressFormatter) -> str:
+def format_replica(replica: DescribeReplicaResponse) -> str:
     """Format the description of a replica in the style of ``nodetool info``."""
     rows: Sequence[tuple[str, Any]] = (
         ("Keyspace", escape_unprintable(replica.keyspace)),
@@ -256,7 +234,7 @@ def format_replica(replica: DescribeReplicaResponse, addresses: AddressFormatter
         ("Stored", format_bytes(replica.stored_bytes)),
         ("Replication factor", replica.replication_factor or "unknown"),
         ("Tokens held", f"{replica.held_ratio:.1%}"),
-        ("Replicas", ", ".join(map(addresses.format, replica.replicas))),
+        ("Replicas", ", ".join(map(escape_unprintable, replica.replicas))),
     )
     return "\n".join(format_field(label, value) for label, value in rows)
 
@@ -277,4 +255,4 @@ def replicas(options: Options, keyspace: str) -> None:
         "replication_factor": replica.replication_factor or None,
         "root_digest": replica.root_digest.hex(),
     }
-    options.show(content, format_replica(replica, options.create_address_formatter(replica.replicas)))
+    options.show(content, format_replica(replica))

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import click
 
 from gossiper_tools.nodetool.errors import UnreachableError
-from gossiper_tools.nodetool.render import AddressFormatter, resolve_host_name
 from peerkit.cli import format_examples, print_result, seconds
 from peerkit.logs import format_rfc3339
 
@@ -38,7 +37,7 @@ _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.
 _COMMON_OPTIONS_HELP: Final = """
 
 \b
-For -h, -p, --tls, --timeout, -pp and --output see 'nodetool --help'."""
+For -h, -p, --tls, --timeout and --output see 'nodetool --help'."""
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -51,18 +50,11 @@ class Options:
     """The host of the node, or an empty string for this machine."""
     port: int = PORT_DEFAULT
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
-    print_port: bool = False
     output: Literal["text", "json"] = "text"
     tls: Path | None = field(
         default_factory=lambda: Path(os.environ[TLS_ENV_VAR]) if os.environ.get(TLS_ENV_VAR) else None
     )
     tls_roles: str = field(default_factory=lambda: os.environ.get(TLS_ROLES_ENV_VAR, ""))
-    resolve_ip: bool = False
-
-    def create_address_formatter(self, endpoints: Iterable[str]) -> AddressFormatter:
-        """Create an address formatter for ``endpoints`` that honors ``--print-port`` and ``--resolve-ip``."""
-        resolve = resolve_host_name if self.resolve_ip else None
-        return AddressFormatter(endpoints, print_port=self.print_port, resolve=resolve)
 
     @property
     def json(self) -> bool:
@@ -125,17 +117,6 @@ def _store_option(ctx: click.Context, param: click.Parameter, value: Any) -> Any
     return value
 
 
-resolve_option: Final = click.option(
-    "-r",
-    "--resolve-ip",
-    is_flag=True,
-    default=None,
-    callback=_store_option,
-    expose_value=False,
-    help="Show host names instead of IP addresses.",
-)
-
-
 def node_options(command: _F, *, hidden: bool = False) -> _F:
     """Add the common options to a command. Options given after the command name take precedence."""
     common_kwargs: dict[str, Any] = {"callback": _store_option, "expose_value": False, "hidden": hidden}
@@ -145,14 +126,6 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             type=click.Choice(["text", "json"]),
             metavar="[text|json]",
             help="Output format.  [default: text]",
-            **common_kwargs,
-        ),
-        click.option(
-            "-pp",
-            "--print-port",
-            is_flag=True,
-            default=None,
-            help="Show ports in addresses. This is automatic if two endpoints share a host.",
             **common_kwargs,
         ),
         click.option(

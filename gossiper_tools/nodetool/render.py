@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
@@ -174,42 +174,3 @@ def address_sort_key(endpoint: str) -> tuple[int, bytes, str, int]:
         except (OSError, ValueError):
             continue
     return 2, b"", host, port_number
-
-
-class AddressFormatter:
-    """Formats a set of endpoints consistently for display.
-
-    Ports are shown on request, and also if two endpoints share a host and would otherwise look the same.
-    """
-
-    def __init__(
-        self, endpoints: Iterable[str], *, print_port: bool, resolve: Callable[[str], str] | None = None
-    ) -> None:
-        hosts = [split_endpoint(endpoint)[0] for endpoint in endpoints]
-        self.print_port = print_port or len(set(hosts)) < len(hosts)
-        self._resolve = resolve
-        self._names: dict[str, str] = {}
-
-    def host(self, endpoint: str) -> str:
-        """Return the host of an endpoint, resolved to a name if name resolution is enabled."""
-        host = split_endpoint(endpoint)[0]
-        if self._resolve is None:
-            return escape_unprintable(host)
-        if host not in self._names:
-            self._names[host] = escape_unprintable(self._resolve(host))
-        return self._names[host]
-
-    def format(self, endpoint: str) -> str:
-        """Format an endpoint as ``127.0.0.1``, or as ``127.0.0.1:7000`` if ports are shown."""
-        host, port = self.host(endpoint), split_endpoint(endpoint)[1]
-        if not self.print_port or not port:
-            return host
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def resolve_host_name(host: str) -> str:
-    """Return the host name of an address from a reverse DNS lookup, or the address itself if the lookup fails."""
-    try:
-        return socket.gethostbyaddr(host)[0]
-    except (OSError, UnicodeError, TypeError):  # TypeError is raised if the address contains a NUL character.
-        return host

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, OutputError
 from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
-    AddressFormatter,
     address_sort_key,
     format_bytes,
     format_field,
@@ -148,9 +147,6 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
     """Format a table of repairs with their progress or outcome, followed by notes on the incomplete ones."""
     if not repairs:
         return "no repairs"
-    addresses = AddressFormatter(
-        {name for repair in repairs for name in (repair.coordinator, *repair.replicas)}, print_port=False
-    )
     rows = [["id", "keyspace", "state", "done", "started", "took", "rows differed", "rows streamed", "compare bytes"]]
     rows[0] += ["coordinator", "participants"]
     rows += [
@@ -164,8 +160,8 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
             f"{repair.statistics.rows_differing:,}",
             f"{'>=' * _is_incomplete(repair)}{repair.statistics.rows_moved:,}",
             format_bytes(repair.statistics.find_bytes),
-            addresses.format(repair.coordinator),
-            ",".join(addresses.format(name) for name in sorted(repair.replicas, key=address_sort_key)),
+            escape_unprintable(repair.coordinator),
+            ",".join(escape_unprintable(name) for name in sorted(repair.replicas, key=address_sort_key)),
         ]
         for repair in repairs
     ]
@@ -413,9 +409,10 @@ def format_preview(update: RepairUpdate) -> list[str]:
             if has_differences(update)
             else "Previewed data was in sync"
         ]
-    addresses = AddressFormatter({name for flow in flows for name in (flow.source, flow.target)}, print_port=False)
     rows = [("From", "To", "Rows", "Bytes", "Tombstones")]
-    rows += [(addresses.format(flow.source), addresses.format(flow.target), *_format_totals([flow])) for flow in flows]
+    rows += [
+        (escape_unprintable(flow.source), escape_unprintable(flow.target), *_format_totals([flow])) for flow in flows
+    ]
     if len(flows) > 1:
         rows.append(("Total", "", *_format_totals(flows)))
     lines = format_fitted_table(rows)
@@ -423,7 +420,7 @@ def format_preview(update: RepairUpdate) -> list[str]:
     if flows_with_keys:
         lines += ["", "First keys:"]
     for flow in flows_with_keys:
-        lines.append(f"  {addresses.format(flow.source)} -> {addresses.format(flow.target)}")
+        lines.append(f"  {escape_unprintable(flow.source)} -> {escape_unprintable(flow.target)}")
         lines += [f"    {_format_key(key)}" for key in flow.first_keys]
         if flow.rows > len(flow.first_keys):
             lines.append(f"    ... and {flow.rows - len(flow.first_keys):,} more")

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from gossiper_tools.nodetool.errors import NodetoolError
-from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
+from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
-    AddressFormatter,
     address_sort_key,
     format_endpoints,
     format_field,
@@ -147,23 +146,23 @@ def handoff_to_json(view: DescribeRingResponse) -> dict[str, Any]:
     return {**message_to_dict(view.handoff), "failure": view.failure or None, "moving_members": members}
 
 
-def _format_replica(replica: PartitionReplica, addresses: AddressFormatter) -> str:
+def _format_replica(replica: PartitionReplica) -> str:
     """Format a replica's address, followed by its state unless it is a live and complete owner."""
     state = get_enum_name(replica, "state")
     remarks = [] if state == "complete" else ["pending" if state == "none" else str(state)]
     remarks += [] if replica.alive else ["down"]
-    return addresses.format(replica.endpoint) + (f" ({', '.join(remarks)})" if remarks else "")
+    return escape_unprintable(replica.endpoint) + (f" ({', '.join(remarks)})" if remarks else "")
 
 
 def _is_settled(partition: Partition) -> bool:
     return all(replica.owner and replica.alive and _is_complete(replica) for replica in partition.replicas)
 
 
-def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition], addresses: AddressFormatter) -> str:
+def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> str:
     """Format a table with one row for each of ``partitions``, followed by the warnings about the cluster."""
 
     def join(replicas: Sequence[PartitionReplica], *, owner: bool) -> str:
-        return ", ".join(_format_replica(replica, addresses) for replica in replicas if replica.owner == owner)
+        return ", ".join(_format_replica(replica) for replica in replicas if replica.owner == owner)
 
     rows = [
         (
@@ -186,7 +185,6 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition], add
 )
 @click.argument("keyspace", default="")
 @click.option("-u", "--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
-@resolve_option
 def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
     """Show the owners of each partition of a sharded cluster.
 
@@ -205,8 +203,7 @@ def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
         ],
         "partitions": [message_to_dict(entry) for entry in partitions],
     }
-    addresses = options.create_address_formatter(member.endpoint for member in view.members)
-    options.show(content, format_ring(view, partitions, addresses))
+    options.show(content, format_ring(view, partitions))
 
 
 @node_command(
@@ -251,6 +248,5 @@ def getendpoints(options: Options, key: str, *, is_hex: bool) -> None:
             f"partition {partition.partition} is lost, so no node holds this key; see 'nodetool status'"
         )
     if not options.json and not _is_settled(partition):
-        addresses = AddressFormatter((), print_port=True)
-        states = ", ".join(_format_replica(replica, addresses) for replica in replicas)
+        states = ", ".join(_format_replica(replica) for replica in replicas)
         click.echo(f"nodetool: partition {partition.partition} is currently on {states}", err=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,10 +12,8 @@ import click
 
 from gossiper_tools.nodetool.errors import NodetoolError, UnreachableError
 from gossiper_tools.nodetool.members import Member, compute_ownership, list_members
-from gossiper_tools.nodetool.options import Options, connect, node_command, resolve_option
+from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
-    AddressFormatter,
-    address_sort_key,
     format_bytes,
     format_table,
     get_terminal_width,
@@ -55,39 +53,7 @@ class StatusView:
         return sum(member.alive for member in self.members)
 
 
-_SortKey = Callable[[Member, AddressFormatter, Mapping[str, float]], Any]
-#: The key function of each sort option, and whether it sorts in descending order by default (CASSANDRA-20104).
-_SORT_KEYS: Final[dict[str, tuple[_SortKey, bool]]] = {
-    "ip": (lambda member, _addresses, _ownership: address_sort_key(member.endpoint), False),
-    "host": (lambda member, addresses, _ownership: addresses.format(member.endpoint), False),
-    "load": (lambda member, _addresses, _ownership: -1.0 if member.load_bytes is None else member.load_bytes, True),
-    "tokens": (
-        lambda member, _addresses, _ownership: (
-            member.ring_member.owned_count if member.ring_member else len(member.tokens)
-        ),
-        True,
-    ),
-    "owns": (lambda member, _addresses, ownership: ownership.get(member.endpoint, 0.0), True),
-    "id": (lambda member, _addresses, _ownership: member.host_id or "", False),
-    "rack": (lambda member, _addresses, _ownership: member.rack, False),
-    "state": (lambda member, _addresses, _ownership: member.liveness[0] + member.state[0], True),
-}
-
-
-def sort_members(view: StatusView, addresses: AddressFormatter, key: str, order: str | None) -> StatusView:
-    """Return a copy of ``view`` with the members sorted by ``key``. Ties remain sorted by address."""
-    key_function, is_descending = _SORT_KEYS[key]
-    members = sorted(
-        view.members,
-        key=lambda member: key_function(member, addresses, view.ownership),
-        reverse=is_descending if order is None else order == "desc",
-    )
-    return replace(view, members=members)
-
-
-def format_status(
-    view: StatusView, addresses: AddressFormatter, *, color: bool = False, width: int | None = None
-) -> str:
+def format_status(view: StatusView, *, color: bool = False, width: int | None = None) -> str:
     """Return the text of ``status`` in Cassandra's layout: one table per data center, all with the same column widths.
 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
@@ -98,7 +64,7 @@ def format_status(
     rows += [
         (
             member.liveness[0] + member.state[0],
-            addresses.format(member.endpoint),
+            escape_unprintable(member.endpoint),
             format_bytes(member.load_bytes),
             _format_tokens(member) if view.ring is None else _format_partitions(member),
             f"{view.ownership[member.endpoint]:.1%}" if member.endpoint in view.ownership else "?",
@@ -124,7 +90,7 @@ def format_status(
     cluster_line = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
     if view.ring is not None:
         cluster_line += f"Replication factor: {view.ring.replication_factor}\n"
-    return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view, addresses))
+    return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view))
 
 
 def _format_tokens(member: Member) -> str:
@@ -141,7 +107,7 @@ def _format_partitions(member: Member) -> str:
     return f"{entry.owned_count} ({', '.join(moves)})" if moves else str(entry.owned_count)
 
 
-def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
+def _build_notes(view: StatusView) -> list[str]:
     """Return the notes shown below the table, for conditions that the two-letter status code cannot express."""
     notes = []
     info = view.info
@@ -153,7 +119,7 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         hint = " (nodetool enablegossip)" if can_enable_gossip else ""
         notes.append(f"gossip is off on the queried node, so this view may be stale{hint}")
     notes += [
-        f"{addresses.format(member.endpoint)} is up but not serving: "
+        f"{escape_unprintable(member.endpoint)} is up but not serving: "
         f"{escape_unprintable(member.health_reason or '(no reason)')}"
         for member in view.members
         if member.alive and not member.serving
@@ -169,7 +135,7 @@ def _build_notes(view: StatusView, addresses: AddressFormatter) -> list[str]:
         "start it, or run nodetool removenode"
         for host_id in sorted(absent_host_ids)
     ]
-    if open_members := [addresses.format(member.endpoint) for member in view.members if member.is_tls_optional]:
+    if open_members := [escape_unprintable(member.endpoint) for member in view.members if member.is_tls_optional]:
         notes.append(
             f"tls_optional is set on {len(open_members)} of {len(view.members)} nodes, which accept peers and clients "
             f"without a certificate: {', '.join(open_members)}"
@@ -264,29 +230,13 @@ def _wait_alive(
 
 @node_command(
     "nodetool status",
-    "nodetool status orders --sort load --order desc",
+    "nodetool status orders",
     "nodetool status --watch",
     "nodetool status --wait-alive 3 --wait-seconds 60",
     "nodetool status --output json | jq '.nodes[] | select(.liveness != \"up\")'",
 )
 @click.argument("keyspace", default="")
 @click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C. In a pipe, print each change.")
-@resolve_option
-@click.option(
-    "-s",
-    "--sort",
-    "sort_key",
-    type=click.Choice(list(_SORT_KEYS)),
-    default="ip",
-    show_default=True,
-    help="Column to sort by.",
-)
-@click.option(
-    "-o",
-    "--order",
-    type=click.Choice(["asc", "desc"]),
-    help="Sort order.  [default: asc for ip, host, id and rack, otherwise desc]",
-)
 @click.option(
     "--wait-alive",
     type=click.IntRange(min=1),
@@ -304,8 +254,6 @@ def status(
     keyspace: str,
     *,
     watch: bool,
-    sort_key: str,
-    order: str | None,
     wait_alive: int | None,
     wait_seconds: float | None,
 ) -> None:
@@ -321,12 +269,8 @@ def status(
         raise click.UsageError("--watch and --wait-alive are mutually exclusive", click.get_current_context())
 
     def render(view: StatusView) -> tuple[dict[str, Any], str]:
-        addresses = options.create_address_formatter(member.endpoint for member in view.members)
-        sorted_view = sort_members(view, addresses, sort_key, order)
-        text = format_status(
-            sorted_view, addresses, color=should_use_color(sys.stdout), width=get_terminal_width(sys.stdout)
-        )
-        return status_to_json(sorted_view), text
+        text = format_status(view, color=should_use_color(sys.stdout), width=get_terminal_width(sys.stdout))
+        return status_to_json(view), text
 
     if wait_alive is not None:
         view, error_message = _wait_alive(options, keyspace, wait_alive, wait_seconds or WAIT_SECONDS_DEFAULT)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from gossiper_tools.nodetool.connection import NodeClient
 
 HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
-#: The time for which a node waits by default for its peers to confirm its departure.
+#: The time for which a node waits for its peers to confirm its departure.
 _CONFIRMATION_SECONDS: Final = 10.0
 #: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
 _EXCHANGE_SECONDS: Final = 10.0
@@ -114,16 +114,7 @@ def _follow_handoff(
 )
 @click.option("--cancel", is_flag=True, help="Stop a decommission. The node takes its partitions back.")
 @_handoff_timeout_option
-@click.option(
-    "--wait-seconds",
-    type=seconds,
-    default=_CONFIRMATION_SECONDS,
-    metavar="SECONDS",
-    help="How long an unsharded node waits for all live nodes to confirm.  [default: 10]",
-)
-def decommission(
-    options: Options, *, force: bool, cancel: bool, handoff_timeout_seconds: float, wait_seconds: float
-) -> None:
+def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout_seconds: float) -> None:
     """Permanently remove this node from the cluster.
 
     A node of a sharded cluster first hands off its partitions. Ctrl-C does not stop that, and running the command again
@@ -141,9 +132,8 @@ def decommission(
             return
         certificates = try_fetch_status(node)
         if node.describe_ring() is None:
-            response = node.execute("Leave", wait_seconds, timeout_seconds=wait_seconds, force=force)
+            response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
         else:
-            wait_seconds = _CONFIRMATION_SECONDS
             continuation = "the decommission continues; run the command again to follow it, or with --cancel to stop it"
             response = _follow_handoff(
                 node, options, "Decommission", handoff_timeout_seconds, continuation, force=force
@@ -166,7 +156,7 @@ def decommission(
     if response.uninformed_peers:
         raise NodetoolError(
             f"the node has left, but {format_endpoints(response.uninformed_peers)} did not acknowledge its departure "
-            f"within {wait_seconds:g} s; the update will spread through gossip",
+            f"within {_CONFIRMATION_SECONDS:g} s; the update will spread through gossip",
             ExitStatus.PARTIAL_SUCCESS,
         )
 

@@ -130,8 +130,6 @@ def test_node_info_and_seeds_are_reported() -> None:
         nodes[0].set_health(serving=False, reason="disk, full")
         info = await call(admin, "GetNodeInfo")
         assert (info.serving, info.health_reason) == (False, "disk, full")
-        assert list((await call(admin, "GetSeeds")).seeds) == [], "a node must not list itself as a seed"
-        assert list((await call(GossipAdmin(nodes[1]), "GetSeeds")).seeds) == [nodes[0].endpoint]
 
     run_scenario(scenario)
 
@@ -245,7 +243,7 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
         assert (view.status, view.get("HEALTH")) == ("LEFT", "not_serving,leaving")
         code, details = await call_and_get_error(admin, "Leave", timeout_seconds=3)
         assert (code, "already left" in details) == (FAILED, True)
-        assert await call_and_get_error(admin, "WaitSettled", timeout_seconds=3) == (FAILED, LEFT_CLUSTER_MESSAGE)
+        assert await call_and_get_error(admin, "Revoke") == (FAILED, LEFT_CLUSTER_MESSAGE)
 
     run_scenario(scenario)
 
@@ -253,10 +251,9 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
 @pytest.mark.parametrize("seconds", [0.0, 3601.0, float("nan")])
 def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
     async def scenario(_: MemoryCluster, __: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication) -> None:
-        for method in ("Leave", "WaitSettled"):
-            code, details = await call_and_get_error(admin, method, timeout_seconds=seconds)
-            assert code is INVALID
-            assert all(part in details for part in ("timeout_seconds", "3600", f"got {seconds:g}"))
+        code, details = await call_and_get_error(admin, "Leave", timeout_seconds=seconds)
+        assert code is INVALID
+        assert all(part in details for part in ("timeout_seconds", "3600", f"got {seconds:g}"))
         assert app.stop_reasons == []
 
     run_scenario(scenario)
@@ -265,12 +262,10 @@ def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
 def test_disabling_and_enabling_gossip_is_idempotent() -> None:
     async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
         assert [(await call(admin, "DisableGossip")).changed for _ in range(2)] == [True, False]
-        for method in ("Leave", "WaitSettled"):
-            assert await call_and_get_error(admin, method, timeout_seconds=3) == (FAILED, GOSSIP_DISABLED_MESSAGE)
+        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, GOSSIP_DISABLED_MESSAGE)
         responses = [await call(admin, "EnableGossip") for _ in range(2)]
         assert [answer.changed for answer in responses] == [True, False]
         assert responses[0].generation == nodes[0].generation
-        assert (await call(admin, "WaitSettled", timeout_seconds=30)).settled
 
     run_scenario(scenario)
 

@@ -41,7 +41,7 @@ ADMIN_METHODS = [
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 ]
-GET_SEEDS = "/gossiper.v1.GossipAdminService/GetSeeds"
+GET_NODE_INFO = "/gossiper.v1.GossipAdminService/GetNodeInfo"
 
 
 @pytest.fixture
@@ -94,14 +94,14 @@ async def test_admin_services_on_an_application_server_require_an_operator(
                 assert await call(address, *ADMIN_METHODS) == {"UNAUTHENTICATED"}
             for role in "node", "client":
                 assert await call(dual_port, *ADMIN_METHODS, tls=authority.issue(role, role)) == {"PERMISSION_DENIED"}
-            assert await call(dual_port, GET_SEEDS, tls=authority.issue("alice", "operator")) == {"OK"}
-            assert await call(owner_socket, GET_SEEDS) == {"OK"}
+            assert await call(dual_port, GET_NODE_INFO, tls=authority.issue("alice", "operator")) == {"OK"}
+            assert await call(owner_socket, GET_NODE_INFO) == {"OK"}
 
 
 async def assert_accepts_only_tls(address: str | None, authority: Authority) -> None:
     assert address is not None
-    assert await call(address, GET_SEEDS, "/grpc.health.v1.Health/Check") == {"UNAVAILABLE"}
-    assert await call(address, GET_SEEDS, tls=authority.issue("alice", "operator")) == {"OK"}
+    assert await call(address, GET_NODE_INFO, "/grpc.health.v1.Health/Check") == {"UNAVAILABLE"}
+    assert await call(address, GET_NODE_INFO, tls=authority.issue("alice", "operator")) == {"OK"}
 
 
 async def test_admin_port_of_a_node_accepts_no_plaintext_while_tls_is_optional(authority: Authority) -> None:

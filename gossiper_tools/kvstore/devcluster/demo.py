@@ -76,7 +76,7 @@ class Demo:
         first, second, third = self._nodes
         self._start_step("Start three nodes")
         start_cluster(self._nodes)
-        self._show_nodetool(first, "-pp", "status")
+        self._show_nodetool(first, "status")
 
         self._start_step("Load the Unicode database")
         self._write(first, "loading", [Mutation(key, value) for key, value in self._rows.items()])
@@ -91,7 +91,7 @@ class Demo:
             _MARK_DOWN_SECONDS_MAX,
         )
         self._print(f"After {time.monotonic() - killed_at:.1f} s, both remaining nodes have marked it down:")
-        self._show_nodetool(first, "-pp", "status")
+        self._show_nodetool(first, "status")
         self._show_nodetool(first, "why", third.peers)
 
         self._start_step(f"Write while {third.name} is down")

@@ -113,13 +113,12 @@ async def test_disablegossip_enablegossip_and_drain(nodes: InProcessNodes) -> No
     async with create_client(second) as client:
         await client.put(b"city", b"Paris")
         assert await nodes.nodetool(second, "disablegossip") == CommandResult(0, "", "")
-        assert (await nodes.nodetool(second, "statusgossip")).out == "not running\n"
+        assert not (await nodes.nodetool(second, "info", "--output", "json")).json["gossip_active"]
         await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
         assert await client.get(b"city", consistency=Consistency.LOCAL), "clients must still be served"
         assert "enablegossip" in (await nodes.nodetool(second, "decommission")).err
         assert await nodes.nodetool(second, "enablegossip") == CommandResult(0, "", "")
         await nodes.wait_until_alive(first, second)
-        assert await nodes.nodetool(second, "waitsettled") == CommandResult(0, "settled\n", "")
 
         assert await nodes.nodetool(second, "drain") == CommandResult(0, "", "")
         await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
@@ -131,7 +130,7 @@ async def test_disablegossip_enablegossip_and_drain(nodes: InProcessNodes) -> No
 async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> None:
     first = await nodes.start("1", replication_factor=2)
     seed = first.gossiper.endpoint
-    assert "no seeds" in (await nodes.nodetool(first, "getseeds")).out
+    assert "no seeds" in (await nodes.nodetool(first, "reloadseeds")).out
     file = tmp_path / "seeds"
     file.write_text(f"{seed}  # the first\n")
     second = await nodes.start("2", replication_factor=2, seeds=(f"file:{file}",))

@@ -220,7 +220,7 @@ async def test_status_of_three_nodes_on_one_host(run: Run) -> None:
     )
 
 
-async def test_status_groups_by_data_center_and_omits_ports_if_hosts_differ(run: Run) -> None:
+async def test_status_groups_by_data_center(run: Run) -> None:
     view = make_cluster_view(
         make_endpoint_view("10.0.0.10:7000", 1, status="LEAVING,5"),
         make_endpoint_view("10.0.0.9:7000", 2, status="MOVING,5", DC="east", RACK="r2", LOAD="512"),
@@ -236,17 +236,17 @@ async def test_status_groups_by_data_center_and_omits_ports_if_hosts_differ(run:
         "=======================\n"
         "Status=Up/Down\n"
         "|/ State=Normal/Leaving/Joining/Moving\n"
-        "--  Address    Load        Tokens  Owns  Host ID                               Rack\n"
-        "D?  10.0.0.6   132.51 KiB  1       ?     ?                                     rack1\n"
-        "UL  10.0.0.10  132.51 KiB  1       ?     00000000-0000-4000-8000-000000000001  rack1\n"
+        "--  Address         Load        Tokens  Owns  Host ID                               Rack\n"
+        "D?  10.0.0.6:7000   132.51 KiB  1       ?     ?                                     rack1\n"
+        "UL  10.0.0.10:7000  132.51 KiB  1       ?     00000000-0000-4000-8000-000000000001  rack1\n"
         "\n"
         "Datacenter: east\n"
         "================\n"
         "Status=Up/Down\n"
         "|/ State=Normal/Leaving/Joining/Moving\n"
-        "--  Address    Load        Tokens  Owns  Host ID                               Rack\n"
-        "UN  10.0.0.8   ?           3       ?     00000000-0000-4000-8000-000000000003  rack1\n"
-        "UM  10.0.0.9   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
+        "--  Address         Load        Tokens  Owns  Host ID                               Rack\n"
+        "UN  10.0.0.8:7000   ?           3       ?     00000000-0000-4000-8000-000000000003  rack1\n"
+        "UM  10.0.0.9:7000   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
         "\n"
         f"Note: ownership is unknown: the node at 127.0.0.1:{port} does not support repair\n"
     )
@@ -258,7 +258,7 @@ async def test_suspect_node_is_shown_as_neither_up_nor_down(run: Run) -> None:
         text = await run("status", port=port)
         json_result = await run("status", "--output", "json", port=port)
         summary = await run("describecluster", port=port)
-    assert "\n?N  10.0.0.2 " in text.out
+    assert "\n?N  10.0.0.2:7000 " in text.out
     assert json_result.json["nodes"][1]["liveness"] == "suspect"
     assert "UNREACHABLE" not in summary.out
 
@@ -274,41 +274,6 @@ async def test_status_does_not_guess_the_ownership_of_nodes_whose_ranges_it_cann
     assert result.out.count("%") == 1
     assert "ownership of the other nodes is unknown" in result.out
     assert "Replication factor: unknown" in cluster.out
-
-
-async def test_status_sort_orders(run: Run) -> None:
-    view = make_cluster_view(
-        make_endpoint_view("10.0.0.1:7000", 2, LOAD="10", RACK="b"),
-        make_endpoint_view("10.0.0.2:7000", 3, LOAD="30", RACK="a"),
-        make_endpoint_view("10.0.0.3:7000", 1, LOAD="20", RACK="c", liveness=2),
-    )
-    orders = {
-        (): "123",
-        ("-o", "desc"): "321",
-        ("-s", "load"): "231",
-        ("-s", "load", "-o", "asc"): "132",
-        ("-s", "rack"): "213",
-        ("-s", "id"): "312",
-        ("-s", "owns"): "123",
-        ("--sort", "state"): "123",
-        ("-s", "tokens"): "123",
-        ("-s", "host"): "123",
-    }
-    async with serve_admin(FakeGossip(view), make_registrar(FakeRepair())) as port:
-        for arguments, order in orders.items():
-            result = await run("status", *arguments, port=port)
-            assert "".join(re.findall(r"10\.0\.0\.(\d)", result.out)) == order, arguments
-
-
-async def test_status_resolves_host_names(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket, "gethostbyaddr", lambda host: (f"name-of-{host}", [], [host]))
-    async with serve_admin(
-        FakeGossip(make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1))), make_registrar(FakeRepair())
-    ) as port:
-        result = await run("status", "-r", port=port)
-        with_ports = await run("status", "-r", "-pp", port=port)
-    assert "UN  name-of-10.0.0.1  132.51 KiB" in result.out
-    assert "UN  name-of-10.0.0.1:7000  132.51 KiB" in with_ports.out
 
 
 async def test_status_warns_that_the_view_is_stale_when_gossip_is_off(run: Run) -> None:
@@ -514,17 +479,16 @@ async def test_gossipinfo(run: Run) -> None:
     )
     async with serve_admin(FakeGossip(view)) as port:
         result = await run("gossipinfo", port=port)
-        with_ports = await run("gossipinfo", "-pp", port=port)
     assert result == CommandResult(
         0,
-        "10.0.0.1\n"
+        "10.0.0.1:7000\n"
         "  generation:1700000001\n"
         "  heartbeat:101\n"
         "  STATUS:22:NORMAL,5\n"
         "  DC:16:datacenter1\n"
         "  RELEASE_VERSION:20:0.1.0\n"
         "  HOST_ID:17:00000000-0000-4000-8000-000000000001\n"
-        "10.0.0.2\n"
+        "10.0.0.2:7000\n"
         "  generation:1700000002\n"
         "  heartbeat:102\n"
         "  STATUS:22:NORMAL,5\n"
@@ -540,7 +504,6 @@ async def test_gossipinfo(run: Run) -> None:
         "\n",
         "",
     )
-    assert with_ports.out.startswith("10.0.0.1:7000\n")
 
 
 def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossip_pb2.GetFailureDetectorResponse:
@@ -566,7 +529,7 @@ def make_detector_response(*endpoints: str, pause_seconds: float = 0.0) -> gossi
 async def test_failuredetector(run: Run) -> None:
     async with serve_admin(FakeGossip(detector=make_detector_response("10.0.0.2:1", "10.0.0.3:1"))) as port:
         result = await run("failuredetector", port=port)
-    assert result == CommandResult(0, "Endpoint  Phi\n10.0.0.2  0.12345679\n10.0.0.3  10.12345679\n", "")
+    assert result == CommandResult(0, "Endpoint    Phi\n10.0.0.2:1  0.12345679\n10.0.0.3:1  10.12345679\n", "")
 
 
 async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their_monitors(run: Run) -> None:
@@ -576,13 +539,6 @@ async def test_failuredetector_shows_no_phi_for_endpoints_that_are_left_to_their
         text, content = [await run("failuredetector", "--output", output, port=port) for output in ("text", "json")]
     assert "- (down)" in text.out
     assert content.json["endpoints"][0]["phi"] is None
-
-
-async def test_failuredetector_shows_ports_if_a_peer_shares_the_host_of_the_node(run: Run) -> None:
-    info = gossip_pb2.GetNodeInfoResponse(endpoint="127.0.0.1:7000")
-    async with serve_admin(FakeGossip(detector=make_detector_response("127.0.0.1:7001"), info=info)) as port:
-        result = await run("failuredetector", port=port)
-    assert result.out == "Endpoint        Phi\n127.0.0.1:7001  0.12345679\n"
 
 
 async def test_failuredetector_reports_a_local_pause_on_stderr(run: Run) -> None:
@@ -663,8 +619,6 @@ async def test_info(run: Run) -> None:
     view = make_cluster_view(make_endpoint_view("127.0.0.1:7000", 1, TOKENS="1,2", RPC_READY="true"))
     async with serve_admin(FakeGossip(view, info=make_node_info())) as port:
         result = await run("info", port=port)
-        tokens = await run("info", "-T", port=port)
-        counters = await run("info", "--counters", port=port)
     assert result == CommandResult(
         0,
         "ID                     : 00000000-0000-4000-8000-000000000001\n"
@@ -676,7 +630,8 @@ async def test_info(run: Run) -> None:
         "Resident Memory (MB)   : 50.00\n"
         "Data Center            : datacenter1\n"
         "Rack                   : rack1\n"
-        "Token                  : (invoke with -T/--tokens to see all 2 tokens)\n"
+        "Token                  : 1\n"
+        "Token                  : 2\n"
         "Bootstrap state        : COMPLETED\n"
         "Endpoint               : 127.0.0.1:7000\n"
         "Heartbeat              : 101\n"
@@ -687,8 +642,6 @@ async def test_info(run: Run) -> None:
         "Health                 : serving\n",
         "",
     )
-    assert "Token                  : 1\nToken                  : 2\n" in tokens.out
-    assert counters.out == result.out + "rounds 600\nshare 0.5\n"
 
 
 async def test_info_of_a_node_that_is_not_in_its_own_view(run: Run) -> None:
@@ -987,8 +940,8 @@ async def test_common_options_are_accepted_before_and_after_the_command_and_the_
     async with serve_admin(
         FakeGossip(make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1))), make_registrar(FakeRepair())
     ) as port:
-        result = await run("-h", "no-such-host.invalid", "-p", "1", "status", "-h", "127.0.0.1", "-p", str(port), "-pp")
-        attached_result = await run(f"-p{port}", "-pp", "--output", "json", "status")
+        result = await run("-h", "no-such-host.invalid", "-p", "1", "status", "-h", "127.0.0.1", "-p", str(port))
+        attached_result = await run(f"-p{port}", "--output", "json", "status")
     assert "10.0.0.1:7000" in result.out
     assert attached_result.json["nodes"][0]["endpoint"] == "10.0.0.1:7000"
 

@@ -32,7 +32,6 @@ class FakeNode(UnimplementedGossipAdmin):
     )
     seeds: tuple[str, ...] = (B, C)
     seed_errors: tuple[str, ...] = ()
-    settled: bool = True
     states: dict[str, str] = field(default_factory=dict)
     requests: list[Any] = field(default_factory=list)
     deadlines_seconds: list[float] = field(default_factory=list)
@@ -92,17 +91,9 @@ class FakeNode(UnimplementedGossipAdmin):
         await self._record(request, context)
         return pb.AssassinateResponse(endpoint=request.endpoint)
 
-    async def GetSeeds(self, request: Any, context: Any) -> pb.GetSeedsResponse:  # noqa: N802
-        await self._record(request, context)
-        return pb.GetSeedsResponse(seeds=self.seeds)
-
     async def ReloadSeeds(self, request: Any, context: Any) -> pb.ReloadSeedsResponse:  # noqa: N802
         await self._record(request, context)
         return pb.ReloadSeedsResponse(seeds=self.seeds, added=self.seeds[:1], removed=[A], errors=self.seed_errors)
-
-    async def WaitSettled(self, request: Any, context: Any) -> pb.WaitSettledResponse:  # noqa: N802
-        await self._record(request, context)
-        return pb.WaitSettledResponse(settled=self.settled)
 
     async def Broadcast(self, request: Any, context: Any) -> pb.BroadcastResponse:  # noqa: N802
         await self._record(request, context)
@@ -134,8 +125,8 @@ async def test_decommission_reports_how_many_peers_confirmed(run: Run) -> None:
     assert "2 of 2" in result.out
     assert node.requests == [pb.LeaveRequest(timeout_seconds=10.0)]
     assert 10.0 < node.deadlines_seconds[0] < 21.0, "the deadline must be the node's wait plus nodetool's timeout"
-    await run(node, "decommission", "-f", "--wait-seconds", "2.5")
-    assert node.requests[1] == pb.LeaveRequest(timeout_seconds=2.5, force=True)
+    await run(node, "decommission", "-f")
+    assert node.requests[1] == pb.LeaveRequest(timeout_seconds=10.0, force=True)
 
 
 async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) -> None:
@@ -163,7 +154,6 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
         (["drain"], "", {"endpoint": A, "gossip_active": False}),
         (["disablegossip"], "", {"endpoint": A, "gossip_active": False, "changed": True}),
         (["enablegossip"], "", {"endpoint": A, "gossip_active": True, "changed": False, "generation": 17}),
-        (["statusgossip"], "running\n", {"endpoint": A, "gossip_active": True}),
         (
             ["removenode", HOST_ID.upper()],
             f"Removed {B} (host ID {HOST_ID})\n",
@@ -171,13 +161,11 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
         ),
         (["assassinate", C], f"Assassinated {C}\n", {"endpoint": C, "forced": False}),
         (["assassinate", "--force", C], f"Assassinated {C}\n", {"endpoint": C, "forced": True}),
-        (["getseeds"], f"Current list of seed node IPs, excluding the current node's IP: {B} {C}\n", {"seeds": [B, C]}),
         (
             ["reloadseeds"],
             f"Updated seed node IP list, excluding the current node's IP: {B} {C}\n",
             {"seeds": [B, C], "added": [B], "removed": [A], "errors": []},
         ),
-        (["waitsettled"], "settled\n", {"settled": True}),
         (["event", "deploy", "v42"], "", {"endpoint": A, "name": "deploy", "payload": "v42"}),
     ],
 )
@@ -190,15 +178,10 @@ async def test_text_and_json_output_of_each_operation(
     assert json_result.json == content
 
 
-async def test_statusgossip_when_gossip_is_off(run: Run) -> None:
-    assert await run(FakeNode(active=False), "statusgossip") == CommandResult(0, "not running\n", "")
-
-
-async def test_node_without_other_seeds_is_reported_by_both_seed_commands(run: Run) -> None:
-    for command in ("getseeds", "reloadseeds"):
-        result = await run(FakeNode(seeds=()), command)
-        assert (result.status, result.err) == (0, "")
-        assert "no seeds" in result.out
+async def test_reloadseeds_reports_a_node_without_other_seeds(run: Run) -> None:
+    result = await run(FakeNode(seeds=()), "reloadseeds")
+    assert (result.status, result.err) == (0, "")
+    assert "no seeds" in result.out
 
 
 async def test_reloadseeds_reports_invalid_seed_sources(run: Run) -> None:
@@ -215,16 +198,6 @@ async def test_reloadseeds_reports_invalid_seed_sources(run: Run) -> None:
     assert json_result.json["errors"] == list(node.seed_errors)
 
 
-async def test_waitsettled_fails_if_gossip_does_not_settle(run: Run) -> None:
-    node = FakeNode(settled=False)
-    result = await run(node, "waitsettled", "--wait-seconds", "0.5")
-    result.assert_error(1, "not settled", "0.5 s")
-    assert not result.out
-    assert node.requests == [pb.WaitSettledRequest(timeout_seconds=0.5)]
-    json_result = await run(node, "waitsettled", "--output", "json")
-    assert (json_result.status, json_result.json) == (1, {"settled": False})
-
-
 OPERATIONS = (
     ["decommission"],
     ["drain"],
@@ -233,7 +206,6 @@ OPERATIONS = (
     ["removenode", HOST_ID],
     ["assassinate", B],
     ["reloadseeds"],
-    ["waitsettled"],
     ["event", "deploy"],
 )
 
@@ -277,7 +249,6 @@ async def test_arguments_are_validated_before_the_request_is_sent(run: Run) -> N
     for arguments in (
         ["removenode"],
         ["assassinate"],
-        ["decommission", "--wait-seconds", "0"],
     ):
         result = await run(node, *arguments)
         assert (result.status, result.out, node.requests) == (2, "", [])

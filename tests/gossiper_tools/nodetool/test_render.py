@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossiper_tools.nodetool import render
-from gossiper_tools.nodetool.render import AddressFormatter
 from peerkit.cli import format_json_line
 from peerkit.logs import escape_unprintable, format_rfc3339
 
@@ -64,29 +63,6 @@ def test_a_narrow_terminal_gets_fewer_columns(width: int | None, line: str) -> N
 
 def test_labels_are_padded_as_in_info() -> None:
     assert render.format_field("ID", "x") == "ID                     : x"
-
-
-def test_ports_are_printed_on_request_or_when_a_host_is_shared() -> None:
-    distinct_hosts = AddressFormatter(["10.0.0.1:7000", "10.0.0.2:7000"], print_port=False)
-    assert distinct_hosts.format("10.0.0.1:7000") == "10.0.0.1"
-    with_ports = AddressFormatter(["10.0.0.1:7000"], print_port=True)
-    assert with_ports.format("10.0.0.1:7000") == "10.0.0.1:7000"
-    shared_host = AddressFormatter(["127.0.0.1:7000", "127.0.0.1:7001"], print_port=False)
-    assert shared_host.format("127.0.0.1:7001") == "127.0.0.1:7001"
-
-
-def test_ipv6_addresses() -> None:
-    formatter = AddressFormatter(["[::1]:7000"], print_port=False)
-    assert formatter.format("[::1]:7000") == "::1"
-    with_ports = AddressFormatter(["[::1]:7000"], print_port=True)
-    assert with_ports.format("[::1]:7000") == "[::1]:7000"
-
-
-def test_resolved_host_names_replace_addresses() -> None:
-    names = {"10.0.0.1": "db1.example"}
-    formatter = AddressFormatter(["10.0.0.1:7000"], print_port=False, resolve=lambda host: names.get(host, host))
-    assert formatter.format("10.0.0.1:7000") == "db1.example"
-    assert formatter.format("10.0.0.2:7000") == "10.0.0.2"
 
 
 def test_unresolvable_address_is_returned_unchanged() -> None:

@@ -135,7 +135,6 @@ def test_usage_error_prints_one_line_with_the_cause(run: Run, arguments: list[st
         ["status", "--bogus"],
         ["status", "keyspace", "extra"],
         ["why"],
-        ["status", "--sort", "size"],
         ["status", "--output", "xml"],
         ["--timeout", "0", "status"],
         ["status", "--wait-alive", "0"],
@@ -160,7 +159,7 @@ def test_other_usage_errors_print_one_line(run: Run, arguments: list[str]) -> No
 
 def test_a_shell_can_complete_commands_and_options(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("_NODETOOL_COMPLETE", "bash_complete")
-    for words, completions in {"nodetool st": ["status", "statusgossip"], "nodetool status --wa": ["--watch"]}.items():
+    for words, completions in {"nodetool st": ["status"], "nodetool status --wa": ["--watch"]}.items():
         monkeypatch.setenv("COMP_WORDS", words)
         monkeypatch.setenv("COMP_CWORD", str(len(words.split()) - 1))
         result = run()
