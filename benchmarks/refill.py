@@ -72,7 +72,7 @@ def measure(writer: LocalNode, victim: LocalNode, rows: int, writes: int) -> Jso
 
         wait_until(is_serving_reads, "the node did not finish bootstrapping", REFILL_SECONDS_MAX)
         seconds = time.monotonic() - start_time
-        assert client.describe().row_count >= rows
+        assert client._describe().row_count >= rows  # noqa: SLF001 - internal
     return {
         "seconds": seconds,
         "rows_per_second": rows / seconds,

@@ -62,7 +62,6 @@ spec:
             - --advertise=$(POD_NAME).kvstore.$(POD_NAMESPACE).svc:7000
             - --seeds=dns:kvstore:7000
             - --listen-clients=0.0.0.0:9042
-            - --advertise-clients=$(POD_NAME).kvstore.$(POD_NAMESPACE).svc:9042
             - --listen-web=0.0.0.0:7300
             - --replication-factor=3
             - --log-format=json

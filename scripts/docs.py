@@ -76,7 +76,7 @@ API_PAGES: Final = {
     "antientropy.testing": {"Store tests": "StoreContract"},
     "gossiper_tools.kvstore": {
         "Clients": "KeyValueClient AsyncKeyValueClient KeyValue Mutation Consistency",
-        "Embedding a node": "KvStoreNode KvStoreConfig NodeAddresses",
+        "Embedding a node": "KvStoreNode KvStoreConfig",
     },
 }
 _GOSSIPER_METHODS: Final = (

@@ -135,7 +135,7 @@ class NodeProcess(LocalNode):
     def describe(self) -> DescribeNodeResponse:
         """Return the node's response to a DescribeNode request."""
         with self.client() as client:
-            return client.describe()
+            return client._describe()
 
     def kvstore(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         """Run a ``kvstore`` command against this node, for example ``node.kvstore("get", "city")``."""

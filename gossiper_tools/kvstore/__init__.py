@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from gossiper_tools.kvstore.config import KvStoreConfig
     from gossiper_tools.kvstore.coordinator import Consistency, Mutation
     from gossiper_tools.kvstore.errors import KvStoreError
-    from gossiper_tools.kvstore.node import KvStoreNode, NodeAddresses
+    from gossiper_tools.kvstore.node import KvStoreNode
 
 __all__ = [
     "AsyncKeyValueClient",
@@ -24,7 +24,6 @@ __all__ = [
     "KvStoreError",
     "KvStoreNode",
     "Mutation",
-    "NodeAddresses",
 ]
 
 _MODULES_BY_NAME = {
@@ -36,7 +35,6 @@ _MODULES_BY_NAME = {
     "KvStoreError": "errors",
     "KvStoreNode": "node",
     "Mutation": "coordinator",
-    "NodeAddresses": "node",
 }
 
 

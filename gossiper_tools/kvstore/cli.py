@@ -175,13 +175,10 @@ Examples:
 )
 @click.option("--config", "config_path", metavar="FILE.toml", type=click.Path(path_type=Path), help="Settings file.")
 @_add_settings_options
-@click.option(
-    "--ready-file", type=click.Path(path_type=Path), metavar="FILE", help="JSON file to write once the node is ready."
-)
 @log_options("info")
-@click.option(
-    "--stop-on-stdin-eof", is_flag=True, help="Stop when stdin is closed, i.e. when the parent process exits."
-)
+# `kvstore cluster` supervises its nodes with these two options.
+@click.option("--ready-file", type=click.Path(path_type=Path), hidden=True)
+@click.option("--stop-on-stdin-eof", is_flag=True, hidden=True)
 def serve(
     *,
     config_path: Path | None,
@@ -237,10 +234,7 @@ Examples:
 )
 @click.option("--secure", is_flag=True, help="Use TLS, and create node and operator certificates in DIR/tls.")
 @click.option("--base-port", type=click.IntRange(0, 65_000), metavar="P", help="First port to use (see below).")
-@click.option("--cluster-name", default="kvstore", show_default=True, metavar="NAME", help="Name of the cluster.")
-@click.option(
-    "--interval-seconds", type=float, default=1.0, show_default=True, metavar="SECONDS", help="Gossip interval."
-)
+@click.option("--interval-seconds", type=float, default=1.0, hidden=True)  # Tests shorten the gossip interval.
 @log_options("info")
 @output_option
 def cluster(*, data_dir: Path | None, output: str, **options: Any) -> int:
@@ -366,25 +360,10 @@ def load(*, file: Path, node: str, timeout_seconds: float, output: str) -> None:
     print_result(output, {"rows": rows}, f"{rows:,} rows")
 
 
-@kvstore.command(
-    epilog=format_examples("kvstore demo", "kvstore demo --rows 5000 --interval-seconds 0.1      # a faster run")
-)
-@click.option(
-    "--interval-seconds",
-    type=click.FloatRange(min=0.05, max=2.0),
-    default=0.25,
-    show_default=True,
-    metavar="SECONDS",
-    help="Gossip interval.",
-)
-@click.option(
-    "--rows",
-    type=click.IntRange(min=1000),
-    default=30_000,
-    show_default=True,
-    metavar="N",
-    help="Number of Unicode characters to load as rows.",
-)
+@kvstore.command(epilog=format_examples("kvstore demo"))
+# Tests shorten the run with these two options.
+@click.option("--interval-seconds", type=click.FloatRange(min=0.05, max=2.0), default=0.25, hidden=True)
+@click.option("--rows", type=click.IntRange(min=1000), default=30_000, hidden=True)
 def demo(*, interval_seconds: float, rows: int) -> None:
     """Demonstrate failure detection and repair on three nodes.
 

@@ -23,9 +23,9 @@ from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, merge_options
 from peerkit.tls.credentials import Tls, TlsError
 
-#: The default deadline of a call. It exceeds the node's own timeouts, so that the client receives the node's error.
+#: The default deadline of a call. It exceeds the node's own timeout, so that the client receives the node's error.
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
-#: The deadline of an entire scan. The node also applies its read timeout to each page.
+#: The deadline of an entire scan. The node also applies its own timeout to each page.
 SCAN_SECONDS_MAX: Final = 3_600.0
 
 _CONSISTENCY_TO_PB: Final = {
@@ -259,15 +259,8 @@ class KeyValueClient:
         finally:
             call.cancel()
 
-    def describe(self) -> pb.DescribeNodeResponse:
-        """Fetch the node's row counts and its view of the replicas.
-
-        Returns:
-            A message with the fields ``row_count``, ``tombstone_count`` and ``replicas``.
-
-        Raises:
-            KvStoreError: The node is unreachable or no longer serves clients.
-        """
+    def _describe(self) -> pb.DescribeNodeResponse:
+        """Fetch the node's row counts and its view of the replicas, for the local cluster and the demo."""
         with _translate_errors(self.address):
             return self._stub.DescribeNode(pb.DescribeNodeRequest(), timeout=self._timeout_seconds)
 
@@ -432,18 +425,6 @@ class AsyncKeyValueClient:
                     for row in reply.rows:
                         yield _row_from_pb(row)
                     reply = await call.read()
-
-    async def describe(self) -> pb.DescribeNodeResponse:
-        """Fetch the node's row counts and its view of the replicas.
-
-        Returns:
-            A message with the fields ``row_count``, ``tombstone_count`` and ``replicas``.
-
-        Raises:
-            KvStoreError: The node is unreachable or no longer serves clients.
-        """
-        reply: pb.DescribeNodeResponse = await self._call("DescribeNode", pb.DescribeNodeRequest())
-        return reply
 
     async def _call(self, method: str, request: object) -> Any:
         with _translate_errors(self.address):

@@ -40,6 +40,8 @@ ADMIN_PORT: Final = 7199
 #: The default port of the web page that `kvstore cluster` serves.
 WEB_PORT: Final = 7300
 
+#: The default name of a cluster.
+CLUSTER_NAME: Final = "kvstore"
 #: The name of the store's only keyspace.
 KEYSPACE: Final = "kv"
 #: The gossip key for a node's checkpoint time (see :mod:`gossiper_tools.kvstore.bootstrap`). Changes are not pushed.
@@ -68,22 +70,16 @@ class KvStoreConfig:
         listen_web: The ``[host:]port`` on which to serve the status page and ``/metrics``, or None to disable both.
         web_hosts: Further host names under which ``listen_web`` may be requested, such as that of a reverse proxy.
         advertise: The address at which other nodes reach this one, if it differs from ``listen_peers``.
-        advertise_clients: The address at which clients reach this node, if it differs from ``listen_clients``.
         seeds: The peers to contact at startup, each as ``host:port``, ``file:PATH``, ``dns:NAME:PORT`` or
             ``srv:NAME``. Without seeds, the node starts a new cluster.
-        datacenter: The name of the node's data center.
-        rack: The name of the node's rack.
         replace: The host ID or address of a dead node that this node replaces.
         replace_without_majority: Whether to replace the node even if a majority of the nodes are down. If they are
             only partitioned away, both sides accept writes that the other never sees.
         rejoin: Whether the node may rejoin a cluster that it has left.
         replication_factor: The intended number of nodes. A majority of them must acknowledge each write.
-        write_timeout_seconds: The time allowed for a majority to acknowledge a write.
-        read_timeout_seconds: The time allowed for a majority to respond to a read.
+        request_timeout_seconds: The time allowed for a majority to acknowledge a write or to respond to a read.
         map_bytes_max: The maximum size of the row store on disk, in bytes.
         interval_seconds: The time between gossip rounds.
-        phi_threshold: The value of phi above which a node is suspected.
-        shutdown_grace_seconds: The time that a clean shutdown waits for requests and peers.
         tls: The directory that holds the node certificate, as created by ``gossiper tls node``. If None, traffic is
             not encrypted.
         tls_optional: Whether to allow plaintext connections too, while a running cluster migrates to TLS.
@@ -108,7 +104,7 @@ class KvStoreConfig:
     data_dir: Path = field(
         metadata={"metavar": "DIR", "help": "Directory for the node's data, created if necessary. Required."}
     )
-    cluster_name: str = _setting("kvstore", "NAME", "Name of the cluster. Nodes with a different name are rejected.")
+    cluster_name: str = _setting(CLUSTER_NAME, "NAME", "Name of the cluster. Nodes with another name are rejected.")
     listen_peers: str = _setting(
         f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "Address to listen on for other nodes. Port 0 selects a free port."
     )
@@ -126,17 +122,12 @@ class KvStoreConfig:
         (), "NAME,...", "Also serve the page under these host names. *.example.com covers a domain."
     )
     advertise: str | None = _setting(None, "HOST:PORT", "Address that other nodes connect to, if not --listen-peers.")
-    advertise_clients: str | None = _setting(
-        None, "HOST:PORT", "Address that clients connect to, if not --listen-clients."
-    )
     seeds: tuple[str, ...] = _setting(
         (),
         "HOST:PORT,...",
         "Peers to contact at startup, or a source of their addresses: file:PATH, dns:NAME:PORT or srv:NAME. "
         "Without seeds, this node starts a new cluster.",
     )
-    datacenter: str = _setting("datacenter1", "NAME", "Data center of this node.")
-    rack: str = _setting("rack1", "NAME", "Rack of this node.")
     replace: str | None = _setting(None, "HOST_ID", "Replace the dead node with this host ID or address.")
     replace_without_majority: bool = _setting(
         False,
@@ -146,12 +137,9 @@ class KvStoreConfig:
     )
     rejoin: bool = _setting(False, "", "Rejoin a cluster that this node has left.")
     replication_factor: int = _setting(3, "N", "Intended number of nodes. A majority of N must acknowledge each write.")
-    write_timeout_seconds: float = _setting(2.0, "SECONDS", "How long to wait for a majority to acknowledge a write.")
-    read_timeout_seconds: float = _setting(5.0, "SECONDS", "How long to wait for a majority to respond to a read.")
+    request_timeout_seconds: float = _setting(5.0, "SECONDS", "How long a read or write waits for a majority.")
     map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "Maximum size of the row store on disk.")
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
-    phi_threshold: float = _setting(8.0, "PHI", "Suspect a node when its phi exceeds this value.")
-    shutdown_grace_seconds: float = _setting(2.0, "SECONDS", "How long a clean shutdown waits for requests and peers.")
     tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
         None, "DIR", "Node certificate directory, created by `gossiper tls node`. Without it, traffic is not encrypted."
     )
@@ -189,8 +177,7 @@ class KvStoreConfig:
         errors += self._find_listener_errors()
         for key, minimum, maximum, zero_hint in (
             ("replication_factor", 1, REPLICATION_FACTOR_MAX, ""),
-            ("write_timeout_seconds", 0.001, 3600, ""),
-            ("read_timeout_seconds", 0.001, 3600, ""),
+            ("request_timeout_seconds", 0.001, 3600, ""),
             ("map_bytes_max", MAP_BYTES_MIN, MAP_BYTES_MAX, ""),
             ("repair_bytes_per_second", 0, 1e12, ""),
             ("repair_period_seconds", REPAIR_PERIOD_SECONDS_MIN, _YEAR_SECONDS, "0 (off) or "),
@@ -204,7 +191,7 @@ class KvStoreConfig:
     def _find_listener_errors(self) -> list[str]:
         errors = []
         keys_by_endpoint: dict[str, str] = {self.listen_peers: "listen_peers"}  # GossipConfig validates listen_peers.
-        for key in ("listen_clients", "listen_admin", "listen_web", "advertise_clients"):
+        for key in ("listen_clients", "listen_admin", "listen_web"):
             address: str | None = getattr(self, key)
             if address is None or (key in {"listen_admin", "listen_web"} and is_port(address)):
                 continue
@@ -213,16 +200,11 @@ class KvStoreConfig:
             except ValueError as error:
                 errors.append(f"{key}: {error}")
                 continue
-            if endpoint in keys_by_endpoint and not endpoint.endswith(":0") and key != "advertise_clients":
+            if endpoint in keys_by_endpoint and not endpoint.endswith(":0"):
                 errors.append(
                     f"{key}: {endpoint} is also used by {keys_by_endpoint[endpoint]}; give each listener its own port"
                 )
             keys_by_endpoint.setdefault(endpoint, key)
-        if self.advertise_clients is None and self.listen_clients.startswith(("0.0.0.0:", "[::]:")):
-            errors.append(
-                f"advertise_clients: required because listen_clients ({self.listen_clients}) is a wildcard address, "
-                "which clients cannot connect to"
-            )
         return errors
 
     def _find_window_errors(self) -> list[str]:
@@ -260,8 +242,8 @@ class KvStoreConfig:
         values: dict[str, object] = {
             name: getattr(self, name)
             for name in (
-                *("cluster_name", "advertise", "seeds", "datacenter", "rack", "replace", "rejoin", "web_hosts"),
-                *("interval_seconds", "phi_threshold", "shutdown_grace_seconds", "tls", "tls_optional", "tls_roles"),
+                *("cluster_name", "advertise", "seeds", "replace", "rejoin", "web_hosts"),
+                *("interval_seconds", "tls", "tls_optional", "tls_roles"),
             )
         }
         origins = {**{name: name for name in values}, "listen": "listen_peers"}

@@ -209,8 +209,8 @@ class Coordinator:
         get_placement: Returns the current placement.
         get_replica: Returns the replica at an endpoint.
         wall_clock: Returns the current time in seconds since the epoch.
-        write_timeout_seconds: The deadline of a write. The write continues even if its client gives up earlier.
-        read_timeout_seconds: The deadline of a read, and of each page of a scan.
+        timeout_seconds: The deadline of a write, of a read, and of each page of a scan. A write continues even if its
+            client gives up earlier.
     """
 
     def __init__(
@@ -220,15 +220,13 @@ class Coordinator:
         get_placement: Callable[[], Placement],
         get_replica: Callable[[str], ReplicaHandle],
         wall_clock: Callable[[], float],
-        write_timeout_seconds: float,
-        read_timeout_seconds: float,
+        timeout_seconds: float,
     ) -> None:
         self._local_endpoint = local_endpoint
         self._get_placement = get_placement
         self._get_replica = get_replica
         self._wall_clock = wall_clock
-        self._write_timeout_seconds = write_timeout_seconds
-        self._read_timeout_seconds = read_timeout_seconds
+        self._timeout_seconds = timeout_seconds
         self._write_batcher = Batcher(
             self._write_batch,
             size_of=lambda mutations: sum(
@@ -273,7 +271,7 @@ class Coordinator:
         """Execute a batch of client writes, and return the first version of each."""
         placement = self._get_placement()
         keys = list({mutation.key: None for mutations in writes for mutation in mutations})
-        deadline = asyncio.get_running_loop().time() + self._write_timeout_seconds
+        deadline = asyncio.get_running_loop().time() + self._timeout_seconds
         try:
             placement, replica_versions = await self._query_majority(
                 placement, lambda replica: replica.read_versions(keys), deadline
@@ -330,7 +328,7 @@ class Coordinator:
     async def _read_batch(self, keys: Sequence[bytes]) -> list[Row | None]:
         """Execute a batch of client reads, and return the newest row for each key."""
         placement = self._get_placement()
-        deadline = asyncio.get_running_loop().time() + self._read_timeout_seconds
+        deadline = asyncio.get_running_loop().time() + self._timeout_seconds
         rows: dict[bytes, Row] = {}
         remaining_keys = list(dict.fromkeys(keys))
 
@@ -412,7 +410,7 @@ class Coordinator:
         if consistency is Consistency.LOCAL:
             return await self._get_replica(self._local_endpoint).scan_rows(after_key, rows_max)
         placement = self._get_placement()
-        deadline = asyncio.get_running_loop().time() + self._read_timeout_seconds
+        deadline = asyncio.get_running_loop().time() + self._timeout_seconds
         placement, pages = await self._read_from_majority(
             placement, lambda replica: replica.scan_rows(after_key, rows_max), deadline
         )

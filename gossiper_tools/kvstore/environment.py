@@ -104,4 +104,4 @@ class Environment:
         except ListenError as error:
             raise StartError(f"{error} (see --listen-clients)") from None
         await server.start()
-        return bound_address, partial(stop_server, server, config.shutdown_grace_seconds)
+        return bound_address, partial(stop_server, server, config.gossip_config().shutdown_grace_seconds)

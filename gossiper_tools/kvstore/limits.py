@@ -59,7 +59,7 @@ ANNOUNCE_INTERVAL_SECONDS: Final = 1.0
 #: The default time between repairs of a range. Checking replicas that are in sync costs two small round trips,
 #: so repairs can run hourly, and a node soon catches up on missed writes.
 REPAIR_PERIOD_SECONDS: Final = 3_600.0
-#: The time that a new node holds a read before it rejects it. Founding a cluster takes less, and a write may take 2 s.
+#: The time that a new node holds a read before it rejects it. Founding a cluster takes less.
 FOUNDING_WAIT_SECONDS: Final = 1.5
 #: The maximum length of a replica's origin, which is a generation and a host ID.
 ORIGIN_LENGTH_MAX: Final = 64

@@ -35,7 +35,7 @@ from gossiper import (
     RemovalTarget,
     Status,
 )
-from gossiper.core.endpoints import canonical_endpoint, format_endpoint, is_port, parse_endpoint
+from gossiper.core.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer
 from gossiper_tools.kvstore.bootstrap import Bootstrap, DescribePeer, NodeStore, ReplicaStatus
@@ -265,8 +265,7 @@ class KvStoreNode:
                 replicas.get(peer) or replicas.setdefault(peer, RemoteReplica(peer, transport, config, bootstrap))
             ),
             wall_clock=self._environment.wall_clock,
-            write_timeout_seconds=config.write_timeout_seconds,
-            read_timeout_seconds=config.read_timeout_seconds,
+            timeout_seconds=config.request_timeout_seconds,
         )
         self._exit_stack.push_async_callback(self.coordinator.close)
         self._service = KeyValueService(self.coordinator, self.membership.placement, self.store)
@@ -306,13 +305,8 @@ class KvStoreNode:
         self.gossiper.metrics.increment("kvstore_malformed_total", method=method)
 
     async def _announce_start(self, gossiper: AsyncGossiper, bootstrap: Bootstrap) -> None:
-        clients = self.addresses.clients
-        if self.config.advertise_clients is not None:
-            host, port = parse_endpoint(self.config.advertise_clients)
-            clients = format_endpoint(host, port or parse_endpoint(clients)[1])
         await gossiper.publish(
             {
-                ApplicationState.NATIVE_ADDRESS_AND_PORT: clients,
                 ApplicationState.TOKENS: str(token_for_host(gossiper.host_id)),
                 ApplicationState.RPC_READY: "true",
                 ROWS_COMPLETE_UNTIL_KEY: str(bootstrap.complete_until),
@@ -382,7 +376,7 @@ class KvStoreNode:
         if not self.gossiper.info().gossip_active:
             return
         try:
-            async with asyncio.timeout(self.config.shutdown_grace_seconds):
+            async with asyncio.timeout(self.gossiper.config.shutdown_grace_seconds):
                 await self.gossiper.publish({ApplicationState.RPC_READY: "false"})
         except (GossipError, TimeoutError) as error:
             _log.warning("failed to publish RPC_READY=false: %s", error)

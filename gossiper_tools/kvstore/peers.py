@@ -90,7 +90,7 @@ class RemoteReplica:
             raise OverloadedError(f"the replica has {self._bytes_in_flight} bytes of unacknowledged writes")
         self._bytes_in_flight += size_bytes
         try:
-            await self._call("ApplyRows", request, self._config.write_timeout_seconds)
+            await self._call("ApplyRows", request, self._config.request_timeout_seconds)
         finally:
             self._bytes_in_flight -= size_bytes
 
@@ -105,7 +105,7 @@ class RemoteReplica:
         entries = replica_list_to_pb(self._bootstrap.replicas)
         request = pb.DescribeReplicaRequest(cluster_name=self._cluster_name, replica_list=entries)
         reply: pb.DescribeReplicaResponse = await self._transport.call(
-            self.endpoint, "DescribeReplica", request, self._config.read_timeout_seconds
+            self.endpoint, "DescribeReplica", request, self._config.request_timeout_seconds
         )
         if not is_valid_origin(reply.origin):
             raise InvalidRequestError("invalid response: the origin of the replica is malformed")
@@ -120,7 +120,7 @@ class RemoteReplica:
 
         async def send() -> Any:
             request.list_digest = self._bootstrap.replicas.digest
-            seconds = timeout_seconds or self._config.read_timeout_seconds
+            seconds = timeout_seconds or self._config.request_timeout_seconds
             return await self._transport.call(self.endpoint, method, request, seconds)
 
         for _ in range(REPLICA_LIST_RETRIES_MAX):

@@ -26,7 +26,6 @@ _STATE_ORDER: Final = (
     "HOST_ID",
     "RPC_READY",
     "INTERNAL_ADDRESS_AND_PORT",
-    "NATIVE_ADDRESS_AND_PORT",
 )
 
 

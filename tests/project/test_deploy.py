@@ -66,7 +66,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     assert config.advertise == f"kvstore-1.{name}.shop.svc:{ports['peers']}"
     assert list(parse_entries(config.seeds)) == [f"dns:{name}:{ports['peers']}"]
     assert config.replication_factor == MANIFESTS["StatefulSet"]["spec"]["replicas"]
-    assert POD["terminationGracePeriodSeconds"] > 2 * config.shutdown_grace_seconds
+    assert POD["terminationGracePeriodSeconds"] > 2 * config.gossip_config().shutdown_grace_seconds
     paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._routes
     probes = [CONTAINER[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]
     assert {probe["path"] for probe in probes} < set(paths)

@@ -64,10 +64,7 @@ def main(calls: int) -> None:
     """Check that the memory of three nodes stays constant under load."""
     failure_count, sizes = 0, list[list[int]]()
     with tempfile.TemporaryDirectory(prefix="memory-") as directory:
-        nodes = [
-            LocalNode(Path(directory) / f"node{number}", write_timeout_seconds=30, read_timeout_seconds=30)
-            for number in range(3)
-        ]
+        nodes = [LocalNode(Path(directory) / f"node{number}", request_timeout_seconds=30) for number in range(3)]
         try:
             start_cluster(nodes)
             for tenth in range(1, 11):

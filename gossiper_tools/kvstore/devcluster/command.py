@@ -16,7 +16,7 @@ from typing import Final
 
 import click
 
-from gossiper_tools.kvstore.config import ADMIN_PORT, CLIENTS_PORT, PEERS_PORT, WEB_PORT
+from gossiper_tools.kvstore.config import ADMIN_PORT, CLIENTS_PORT, CLUSTER_NAME, PEERS_PORT, WEB_PORT
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import (
@@ -74,7 +74,7 @@ def run_cluster(
         for node in cluster:
             _configure_demo_role(node)
         if secure:
-            configure_tls(cluster, data_dir / "tls", str(settings["cluster_name"]))
+            configure_tls(cluster, data_dir / "tls", CLUSTER_NAME)
         start_cluster(cluster)
         page = ClusterPage(cluster)
         address = f"http://{_listen(page, base_port).address}/"

@@ -229,8 +229,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> int:
             directory / f"node{number}",
             interval_seconds=interval_seconds,
             repair_period_seconds=0,  # A scheduled repair would fix the third node too early.
-            write_timeout_seconds=30,  # Writes can be slow on a busy machine.
-            read_timeout_seconds=30,
+            request_timeout_seconds=30,  # Requests can be slow on a busy machine.
         )
         for number in (1, 2, 3)
     ]

@@ -117,7 +117,7 @@ class LocalNode(Child):
         """Return how many replicas this node considers alive (including itself), or 0 if the request fails."""
         with self.client(timeout_seconds=2.0) as client:
             try:
-                return sum(replica.alive for replica in client.describe().replicas)
+                return sum(replica.alive for replica in client._describe().replicas)  # noqa: SLF001 - internal
             except KvStoreError:
                 return 0
 

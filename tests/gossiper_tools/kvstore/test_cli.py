@@ -137,11 +137,11 @@ def test_usage_error_prints_one_line_and_exits_with_2(run: Run, arguments: list[
 
 def test_serve_reports_all_invalid_settings(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
-    file.write_text('data_dir = "d"\nreplication_factor = 0\nrack = ""\n')
-    result = run("serve", "--config", str(file), "--phi-threshold", "-1")
+    file.write_text('data_dir = "d"\nreplication_factor = 0\ncluster_name = ""\n')
+    result = run("serve", "--config", str(file), "--interval-seconds", "-1")
     assert result.status == 2
     assert len(result.err.splitlines()) == 3
-    assert "kvstore: command line: phi_threshold: must be" in result.err
+    assert "kvstore: command line: interval_seconds: " in result.err
 
 
 def test_unreachable_node_exits_with_5(run: Run) -> None:

@@ -48,18 +48,17 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
         'data_dir = "data"\nlisten_peers = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_admin = "a:99999"\n'
-        'replication_factor = 0\nread_timeout_seconds = "soon"\nmap_bytes_max = 10\nphi_treshold = 8\n'
+        'replication_factor = 0\nrepair_period_seconds = "soon"\nmap_bytes_max = 10\nclustr_name = 8\n'
         'interval_seconds = 0.0001\nrepair_window = "22-6"\nscrub_period_seconds = 1\n[gossip]\nconvicton = "x"\n'
     )
-    errors = collect_errors(file, {"seeds": ["x"], "write_timeout_seconds": -1.0})
+    errors = collect_errors(file, {"seeds": ["x"], "request_timeout_seconds": -1.0})
     for expected in (
-        f"{file}: phi_treshold: unknown key; did you mean phi_threshold?",
-        f"{file}: read_timeout_seconds: must be a number, got 'soon'",
+        f"{file}: clustr_name: unknown key; did you mean cluster_name?",
+        f"{file}: repair_period_seconds: must be a number, got 'soon'",
         f"{file}: listen_peers: invalid endpoint 'nowhere': expected host:port",
-        f"{file}: advertise_clients: required",
         f"{file}: listen_admin: ",
         f"{file}: replication_factor: must be between 1 and 99",
-        "command line: write_timeout_seconds: must be between 0.001 and 3600",
+        "command line: request_timeout_seconds: must be between 0.001 and 3600",
         f"{file}: map_bytes_max: must be between 1048576",
         f"{file}: interval_seconds: ",
         "command line: seeds: invalid endpoint 'x': expected host:port",
@@ -68,7 +67,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
         f"{file}: gossip: convicton: unknown key; did you mean conviction?",
     ):
         assert any(error.startswith(expected) for error in errors), (expected, errors)
-    assert len(errors) == 13
+    assert len(errors) == 12
 
 
 def test_listeners_cannot_share_a_port(tmp_path: Path) -> None:

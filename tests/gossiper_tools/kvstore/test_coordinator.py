@@ -89,8 +89,7 @@ class Cluster:
             ),
             get_replica=self.replicas.__getitem__,
             wall_clock=lambda: self.now,
-            write_timeout_seconds=timeout_seconds,
-            read_timeout_seconds=timeout_seconds,
+            timeout_seconds=timeout_seconds,
         )
 
     def store(self, endpoint: str) -> MemoryRowStore:

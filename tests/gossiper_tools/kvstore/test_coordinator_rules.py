@@ -59,15 +59,14 @@ class SlowReplica:
 
 
 def make_cluster() -> tuple[Coordinator, list[SlowReplica]]:
-    """Return the coordinator on the first of three replicas. Writes time out after 3 s, and reads after 2 s."""
+    """Return the coordinator on the first of three replicas. Requests time out after 2 s."""
     replicas = {endpoint: SlowReplica() for endpoint in ENDPOINTS[:3]}
     coordinator = Coordinator(
         local_endpoint=ENDPOINTS[0],
         get_placement=lambda: Placement(tuple(replicas), frozenset(replicas), 3),
         get_replica=replicas.__getitem__,
         wall_clock=lambda: 0.0,
-        write_timeout_seconds=3,
-        read_timeout_seconds=2,
+        timeout_seconds=2,
     )
     return coordinator, list(replicas.values())
 
@@ -128,10 +127,10 @@ def test_writes_are_batched_up_to_the_byte_limit(excess_bytes: int, batches: lis
 
 
 @pytest.mark.parametrize(
-    ("operation", "slow_method", "seconds"),
-    [("write", "versions", 3), ("write", "apply", 3), ("read", "read", 2), ("read", "apply", 2), ("scan", "scan", 2)],
+    ("operation", "slow_method"),
+    [("write", "versions"), ("write", "apply"), ("read", "read"), ("read", "apply"), ("scan", "scan")],
 )
-def test_operation_fails_at_its_deadline(operation: str, slow_method: str, seconds: float) -> None:
+def test_operation_fails_at_its_deadline(operation: str, slow_method: str) -> None:
     async def scenario() -> None:
         coordinator, (local, *peers) = make_cluster()
         local.store.apply([Row(b"key", 1, b"value")])
@@ -148,7 +147,7 @@ def test_operation_fails_at_its_deadline(operation: str, slow_method: str, secon
         )
         with pytest.raises(WriteTimeoutError if operation == "write" else ReadTimeoutError, match="1 of 2"):
             await call
-        assert asyncio.get_running_loop().time() - started_at == pytest.approx(seconds)
+        assert asyncio.get_running_loop().time() - started_at == pytest.approx(2)
         await coordinator.close()
 
     run(scenario())

@@ -54,7 +54,7 @@ async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Pa
         "interval_seconds": 0.1,
         "replication_factor": 2,
         "repair_period_seconds": 10,
-        "write_timeout_seconds": 30,
+        "request_timeout_seconds": 30,
     }
     async with KvStoreNode(KvStoreConfig(data_dir=tmp_path / "a", **settings)) as first:
         seeds = (first.addresses.peers,)

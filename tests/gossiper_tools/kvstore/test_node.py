@@ -12,7 +12,14 @@ from typing import Any
 import grpc
 import pytest
 
-from gossiper_tools.kvstore import AsyncKeyValueClient, Consistency, KvStoreConfig, KvStoreNode, Mutation
+from gossiper_tools.kvstore import (
+    AsyncKeyValueClient,
+    Consistency,
+    KeyValueClient,
+    KvStoreConfig,
+    KvStoreNode,
+    Mutation,
+)
 from gossiper_tools.kvstore.environment import Environment
 from gossiper_tools.kvstore.errors import StartError, UnreachableError
 
@@ -33,11 +40,9 @@ def make_config(directory: Path, **options: object) -> KvStoreConfig:
 
 
 async def test_node_serves_requests_and_publishes_its_state(tmp_path: Path) -> None:
-    async with KvStoreNode(make_config(tmp_path, advertise_clients="kv.example:0")) as node:
+    async with KvStoreNode(make_config(tmp_path)) as node:
         (member,) = node.gossiper.members()
-        port = node.addresses.clients.rpartition(":")[2]
         assert member.get("RPC_READY") == "true"
-        assert member.get("NATIVE_ADDRESS_AND_PORT") == f"kv.example:{port}"
         assert 0 <= int(member.get("TOKENS") or "-1") < 2**64
         async with AsyncKeyValueClient(node.addresses.clients) as client:
             last_version = await client.write(
@@ -51,7 +56,8 @@ async def test_node_serves_requests_and_publishes_its_state(tmp_path: Path) -> N
             assert await client.delete(b"c") > last_version + 1
             rows = [row async for row in client.scan(include_tombstones=True)]
             assert {row.key: row.deleted for row in rows} == {b"a": True, b"b": False, b"c": True}
-            description = await client.describe()
+            with KeyValueClient(node.addresses.clients) as blocking_client:
+                description = await asyncio.to_thread(blocking_client._describe)
             assert (description.row_count, description.tombstone_count) == (3, 2)
             assert [replica.alive for replica in description.replicas] == [True]
             series = dict(node.gossiper.metrics.snapshot())

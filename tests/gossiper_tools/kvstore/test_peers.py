@@ -50,7 +50,7 @@ class Peer:
         self.remote = self.connect_replica(self.endpoint)
 
     def connect_replica(self, endpoint: str, cluster_name: str = "test") -> RemoteReplica:
-        config = KvStoreConfig(data_dir=Path("unused"), cluster_name=cluster_name, write_timeout_seconds=5.0)
+        config = KvStoreConfig(data_dir=Path("unused"), cluster_name=cluster_name)
         return RemoteReplica(endpoint, self.transport, config, self.bootstrap)
 
 
