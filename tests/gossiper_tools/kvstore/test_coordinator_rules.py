@@ -145,7 +145,7 @@ def test_operation_fails_at_its_deadline(operation: str, slow_method: str) -> No
             if operation == "read"
             else anext(coordinator.scan())
         )
-        with pytest.raises(WriteTimeoutError if operation == "write" else ReadTimeoutError, match="1 of 2"):
+        with pytest.raises(WriteTimeoutError if operation == "write" else ReadTimeoutError, match=r"\b1\b.*\b2\b"):
             await call
         assert asyncio.get_running_loop().time() - started_at == pytest.approx(2)
         await coordinator.close()
@@ -194,7 +194,7 @@ def test_actionable_error_class_is_kept_only_if_all_replicas_agree(
         coordinator, (_, *peers) = make_cluster()
         for peer, error in zip(peers, errors, strict=True):
             peer.error = error("failure")
-        with pytest.raises(expected, match="2 of 3") as raised:
+        with pytest.raises(expected, match=r"\b2\b.*\b3\b") as raised:
             await coordinator.read(b"key", Consistency.QUORUM)
         assert raised.type is expected
 

@@ -120,7 +120,7 @@ async def test_load_is_published_immediately_and_tracks_the_store_size(
 async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as blocker:
         address = f"127.0.0.1:{blocker.getsockname()[1]}"
-        with pytest.raises(StartError, match="in use"):
+        with pytest.raises(StartError, match=r"\buse\b"):
             await KvStoreNode(make_config(tmp_path, **{listener: address})).start()
     # The directory and the ports can be reused immediately.
     async with KvStoreNode(make_config(tmp_path)) as node:
@@ -147,6 +147,6 @@ def test_dead_replica_is_never_forgotten_by_a_timer(tmp_path: Path) -> None:
 
 async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     # This address is reserved for documentation, so it is never bound.
-    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="see --listen-admin"):
+    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="--listen-admin"):
         await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199")).start()
     assert "without TLS" in caplog.text

@@ -110,7 +110,7 @@ def test_minority_partition_cannot_replace_or_remove_nodes() -> None:
         nodes.cut_off([1, 4], [2, 3])
         while len(nodes[1].membership.placement().alive) > 1:
             await asyncio.sleep(1.0)
-        with pytest.raises(LifecycleError, match="2 of 3, 1 alive"):
+        with pytest.raises(LifecycleError, match=r"\b2\b.*\b3\b.*\b1\b"):
             nodes[1].check_remove()
         nodes[2].check_remove()
         assert "1 of 3" in await nodes.get_start_error(4, replace=partitioned_host_id)

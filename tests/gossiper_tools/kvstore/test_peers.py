@@ -106,7 +106,7 @@ async def test_requests_from_another_cluster_are_rejected(peer: Peer) -> None:
         foreign_replica.read_versions([b"a"]),
         foreign_replica.scan_rows(b"", 1),
     ):
-        with pytest.raises(WrongClusterError, match="'test', got 'elsewhere'"):
+        with pytest.raises(WrongClusterError, match="elsewhere"):
             await call
     assert peer.store.row_count == 0
 

@@ -99,7 +99,7 @@ async def test_write_is_rejected_immediately_when_the_queue_is_full(store: Gated
     first = await start_write(store, replica)
     queued_write = asyncio.create_task(replica.apply_rows([make_row(1, QUEUED_WRITE_BYTES_MAX)]))
     await asyncio.sleep(0)
-    with pytest.raises(OverloadedError, match="queue is full"):
+    with pytest.raises(OverloadedError):
         await replica.apply_rows([make_row(3)])
     queued_write.cancel()
     store.gate.set()

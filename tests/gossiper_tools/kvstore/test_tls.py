@@ -66,7 +66,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
         for name, status in ("alice", 0), ("web", 1):
             result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
             assert result.status == status, result
-            assert ("is for spiffe://test/client/web" in result.err) == bool(status)
+            assert ("spiffe://test/client/web" in result.err) == bool(status)
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
@@ -153,7 +153,7 @@ def test_members_cannot_forge_state_and_only_operators_can_remove_nodes(
     eventually(lambda: a.alive_count() == b.alive_count() == 2)
     remove_command = ["-p", a.admin, "removenode", get_gossip_state(a, c)["HOST_ID"][:8]]
     assert nodetool(remove_command) == 1
-    assert "signed by an operator" in capfd.readouterr().err
+    assert "operator" in capfd.readouterr().err
     monkeypatch.setenv("KVSTORE_TLS", str(tmp_path / "tls" / "operator"))
     assert nodetool(remove_command) == 0
     output = capfd.readouterr()

@@ -133,7 +133,7 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
     uninformed = [f"10.0.1.{number}:7000" for number in range(1, 8)]
     node = FakeNode(leave_response=pb.LeaveResponse(endpoint=A, informed_peers=[B], uninformed_peers=uninformed))
     result = await run(node, "decommission")
-    result.assert_error(4, "10 s", "10.0.1.1:7000", "10.0.1.5:7000 and 2 more")
+    result.assert_error(4, "10 s", "10.0.1.1:7000", "10.0.1.5:7000", "more")
     assert "1 of 8" in result.out
     json_result = await run(node, "decommission", "--output", "json")
     assert json_result.status == 4

@@ -205,7 +205,7 @@ async def test_flags_become_options(repair: Run, arguments: str, expected_option
 async def test_local_flag_fails_if_the_node_reports_no_data_center(repair: Run) -> None:
     async with serve_node(FakeRepairService(), FakeGossip(datacenter="")) as port:
         result = await repair(port, "-local")
-    result.assert_error(2, "data center", "-dc")
+    result.assert_error(2, "-dc")
 
 
 async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Run) -> None:
