@@ -20,11 +20,13 @@ def collect_errors(path: Path | None, options: dict[str, object]) -> list[str]:
 
 def test_options_override_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
-    file.write_text('data_dir = "data"\ncluster_name = "orders"\nseeds = ["10.0.0.1:7000"]\n[gossip]\nmonitors = 9\n')
+    file.write_text(
+        'data_dir = "data"\ncluster_name = "orders"\nseeds = ["10.0.0.1:7000"]\n[gossip]\nmin_members = 9\n'
+    )
     config = load_config(file, {"cluster_name": "other"})
     assert (config.cluster_name, config.data_dir) == ("other", tmp_path / "data")
     gossip = config.gossip_config(metadata={"SCHEMA": "1"})
-    assert (gossip.listen, gossip.seeds, gossip.monitors) == ("127.0.0.1:7000", ("10.0.0.1:7000",), 9)
+    assert (gossip.listen, gossip.seeds, gossip.min_members) == ("127.0.0.1:7000", ("10.0.0.1:7000",), 9)
     assert gossip.data_dir == tmp_path / "data" / "gossip"
     assert gossip.metadata == {"SCHEMA": "1"}
 

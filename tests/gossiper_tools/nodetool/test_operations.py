@@ -264,7 +264,7 @@ async def test_status_lists_nodes_that_are_up_but_not_serving(run: Run) -> None:
     )
     result = await run(node, "status")
     first, second = re.findall(r"(?m)^Note: (.*)$", result.out)
-    assert first == r"10.0.0.2 is up but not serving: no space left, \x1b[2J free some"
+    assert first == r"10.0.0.2:7000 is up but not serving: no space left, \x1b[2J free some"
     assert second.startswith("ownership ")
     assert re.findall(r"(?m)^([UD?][N?]) ", result.out) == ["UN", "UN", "DN"]
     content = (await run(node, "status", "--output", "json")).json

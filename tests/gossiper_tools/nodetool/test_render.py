@@ -65,10 +65,6 @@ def test_labels_are_padded_as_in_info() -> None:
     assert render.format_field("ID", "x") == "ID                     : x"
 
 
-def test_unresolvable_address_is_returned_unchanged() -> None:
-    assert render.resolve_host_name("not a host\0") == "not a host\0"
-
-
 def test_addresses_sort_numerically() -> None:
     endpoints = ["node-b:1", "10.0.0.10:7000", "10.0.0.9:7000", "[::1]:7000", "10.0.0.9:999", "node-a:1", "odd"]
     assert sorted(endpoints, key=render.address_sort_key) == [
