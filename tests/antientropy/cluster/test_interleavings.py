@@ -19,11 +19,11 @@ from antientropy import (
     Row,
     ShardedNode,
     WriteRejectedError,
-    partition_of,
 )
 from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
 from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.core.placement import partition_of
 from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
 from antientropy.repair.rpc.codec import write_range
 from antientropy.v1 import repair_pb2 as pb
