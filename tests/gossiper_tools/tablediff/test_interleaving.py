@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import sqlite3
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any, Final
 
@@ -48,6 +48,8 @@ def connect(url: str) -> Any:
         connection, setting = psycopg.connect(url, autocommit=True), "set lock_timeout = '100ms'"
     else:
         connection = pymysql.connect(**parse_connection_options(url), autocommit=True)
+        # The default isolation level takes gap locks, which would make up for a lock that the repair omits.
+        connection.cursor().execute("set session transaction isolation level read committed")
         setting = "set innodb_lock_wait_timeout = 0, lock_wait_timeout = 0"
     connection.cursor().execute(setting)
     return connection
@@ -224,6 +226,23 @@ def test_new_row_with_the_key_of_a_locked_row_is_not_deleted_with_a_cycle(
     assert (committed, read_rows(b)) == ([True], [(1, 1, 1), (1, 7, None)])
 
 
+@pytest.mark.slow
+def test_batch_that_conflicts_in_every_attempt_is_split(create: NewDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The application inserts one of the rows of every large transaction, so only small ones can commit."""
+    table = "create table t (id integer, n integer)"
+    a, b = create(P, table, "insert into t select generate_series(1, 40), 1"), create(P, table)
+    write_rows = Target.write_rows
+
+    def write_after_conflict(target: Target, action: Any, fields: Any, rows: Any) -> None:
+        if len(rows) > 10:
+            run_sql(b, ("insert into t values (%s, 1)", rows[0][:1]))
+        write_rows(target, action, fields, rows)
+
+    monkeypatch.setattr(Target, "write_rows", write_after_conflict)
+    result = apply_repair(a, b, key=["id"])
+    assert (result.inserted > 30, result.completed) == (True, True)
+
+
 # --- The rows of the source ---
 
 
@@ -353,7 +372,7 @@ def test_deadlock_that_rolls_back_the_transaction_is_retried(
     table = "create table t (id integer primary key, n integer unique)"
     a = create(M, table, "insert into t values (1, 1)")
     b = create(M, table, "insert into t values (1, 0)", "create table ballast (id integer primary key)")
-    write_rows, waiting = Target.write_rows, []
+    write_rows, waiting = Target.write_rows, list[Future[None]]()
     with closing(pymysql.connect(**parse_connection_options(b))) as session, ThreadPoolExecutor(1) as thread:
         cursor = session.cursor()
         cursor.execute(f"insert into ballast values {', '.join(f'({number})' for number in range(100))}")
@@ -438,6 +457,21 @@ def test_scan_and_search_read_the_same_snapshot(
 
     monkeypatch.setattr(DATABASE_TYPES[kind], "fetch_segment_digests", write_and_fetch)
     assert compare(a, b, table="t", where="id > 0", lag_seconds=0).changed == 1
+
+
+def test_join_of_two_files_reads_the_snapshot_that_it_counted(
+    create: NewDatabase, application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With equal counts, a first table without unmatched rows would prove that the second has none either."""
+    a, b = (create(S, TABLE, f"insert into t values ({number}, 0)") for number in (1, 2))
+    diff_locally = Sqlite.diff_locally
+
+    def diff_with_deletion(*arguments: Any) -> Any:
+        application.before(Sqlite, "quote", a, "delete from t")  # The join is built after the rows are counted.
+        return diff_locally(*arguments)
+
+    monkeypatch.setattr(Sqlite, "diff_locally", diff_with_deletion)
+    assert compare(a, b, table="t", lag_seconds=0).only_second == 1
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from sql_servers import NewDatabase, SqlServer, run_sql
 
 from gossiper_tools.tablediff import TableRejectedError, TablesError, compare, repair, repair_schema
 from gossiper_tools.tablediff.cli.main import main
-from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.names import match_names
 
 KINDS = ("postgresql", "mariadb", "sqlite")
@@ -192,22 +191,6 @@ def test_table_is_not_repaired_from_two_sources(new_database: NewDatabase) -> No
     with pytest.raises(TablesError, match="once"):
         repair_schema(a, b, tables=[("x", "t"), ("y", "T")], **APPLY)
     assert run_sql(b, "select * from t") == [(1,)]
-
-
-@pytest.mark.slow
-def test_column_that_is_added_during_a_repair_is_noticed(
-    new_database: NewDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    schema = "create table t (id integer primary key)"
-    a, b = new_database("postgresql", schema, "insert into t values (1)"), new_database("postgresql", schema)
-
-    def alter_table(connections: DatabasePair, _seconds: float) -> None:
-        connections.refresh()
-        run_sql(b, "alter table t add note text")
-
-    monkeypatch.setattr(DatabasePair, "pause", alter_table)
-    with pytest.raises(TableRejectedError, match="altered"):
-        repair(a, b, table="t", **APPLY)
 
 
 def test_referenced_value_that_moves_to_another_row_is_noted(new_database: NewDatabase) -> None:

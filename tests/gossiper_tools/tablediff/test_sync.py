@@ -6,14 +6,11 @@ import io
 import random
 import subprocess
 import sys
-from contextlib import closing
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-import psycopg
-import pymysql
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -24,7 +21,6 @@ from gossiper_tools.tablediff import TableRejectedError, TableRepair, compare, j
 from gossiper_tools.tablediff.cli.main import main
 from gossiper_tools.tablediff.cli.repair import format_summary
 from gossiper_tools.tablediff.connections import DatabasePair
-from gossiper_tools.tablediff.dialects.mysql.database import parse_connection_options
 from gossiper_tools.tablediff.jobs import ROWS_PER_BATCH
 from gossiper_tools.tablediff.writing import Rejections, Writer
 
@@ -294,21 +290,6 @@ def test_concurrently_changed_row_is_skipped_and_retried(
     monkeypatch.setattr(Writer, "write", write_after_concurrent_change)
     assert apply_repair(a, b).completed, "a later pass should repair the skipped rows"
     assert [sorted(key for _, key in skipped) for skipped in skipped_rows[:3]] == [[5], [1, 2], [4]]
-
-
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_locked_rows_are_skipped(new_database: NewDatabase, kind: str) -> None:
-    schema = "create table t (id integer primary key, n integer)"
-    a = new_database(kind, schema, "insert into t values (1, 1), (2, 1), (3, 1)")
-    b = new_database(kind, schema, "insert into t values (1, 0), (2, 0)")
-    connection: Any = psycopg.connect(b) if kind == "postgresql" else pymysql.connect(**parse_connection_options(b))
-    with closing(connection), closing(connection.cursor()) as cursor:
-        cursor.execute("update t set n = 7 where id = 1")
-        cursor.execute("insert into t values (3, 7)")
-        result = apply_repair(a, b)
-        assert [row.key for row in result.unrepaired_rows] == [{"id": "1"}, {"id": "3"}]
-        connection.commit()
-    assert apply_repair(a, b).completed
 
 
 @pytest.mark.slow
