@@ -23,12 +23,12 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
-from benchmarks.members import ConvergedCluster
+from benchmarks.members import ConvergedCluster, imitate_cassandra
 from gossiper.testing import run
 
 VARIANTS: Final[dict[str, Json]] = {
     "gossiper": {},
-    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0},
+    "Cassandra-style": {"failure_detection": "heartbeats"},
 }
 #: The time that every member needs to learn the heartbeat intervals of its peers.
 SETTLE_SECONDS: Final = {"gossiper": 10.0, "Cassandra-style": 60.0}
@@ -94,9 +94,10 @@ def main() -> None:
     results = []
     for variant, config in VARIANTS.items():
         log_progress(f"{options.nodes} nodes, {variant}")
-        measurement = run(
-            measure(options.nodes, options.crashes, SETTLE_SECONDS[variant], LOSS_RATES[variant], **config)
-        )
+        with imitate_cassandra(variant):
+            measurement = run(
+                measure(options.nodes, options.crashes, SETTLE_SECONDS[variant], LOSS_RATES[variant], **config)
+            )
         median, slowest = np.quantile(measurement.pop("seconds"), [0.5, 1.0]).round(2).tolist()
         results.append({"variant": variant, "median_seconds": median, "max_seconds": slowest, **measurement})
     header = [

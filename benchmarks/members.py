@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from random import Random
 from typing import Any, Final
+from unittest import mock
 
 from benchmarks.states import admit_all
 from gossiper import AsyncGossiper, EndpointAlive, EndpointDead, EventsMissed, StateChanged
+from gossiper.core.dissemination.rumours import Rumours
 from gossiper.core.versions import Now
 from gossiper.testing import MemoryCluster, MemoryNetwork, VirtualClock
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
@@ -23,6 +26,17 @@ LATENCY_SECONDS: Final = (0.001, 0.005)
 #: The time between changes. It avoids the rate limit on pushes, and puts each change at a different phase of a round.
 CHANGE_INTERVAL_SECONDS: Final = 0.77
 WAIT_SECONDS_MAX: Final = 150.0
+
+
+def _ignore_changes(*_: object, **__: object) -> None:
+    """Queue no rumour. Unlike a mock, this does not keep the arguments of every call."""
+
+
+def imitate_cassandra(variant: str) -> AbstractContextManager[object]:
+    """Return a context in which the members of the variant ``Cassandra-style`` push no changes, as in Cassandra."""
+    if variant != "Cassandra-style":
+        return nullcontext()
+    return mock.patch.object(Rumours, "queue_changes", _ignore_changes)
 
 
 class _Network(MemoryNetwork):

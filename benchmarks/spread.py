@@ -17,12 +17,12 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
-from benchmarks.members import ConvergedCluster
+from benchmarks.members import ConvergedCluster, imitate_cassandra
 from gossiper.testing import run
 
 VARIANTS: Final[dict[str, Json]] = {
     "gossiper": {},
-    "Cassandra-style": {"failure_detection": "heartbeats", "push_fanout": 0},
+    "Cassandra-style": {"failure_detection": "heartbeats"},
 }
 LOSS_RATES: Final = (0.0, 0.1)
 SETTLE_SECONDS: Final = 3.0
@@ -49,7 +49,9 @@ def main() -> None:
     results = []
     for variant, config in VARIANTS.items():
         log_progress(f"{options.nodes} nodes, {variant}")
-        for loss_rate, seconds in zip(LOSS_RATES, run(measure(options.nodes, options.changes, **config)), strict=True):
+        with imitate_cassandra(variant):
+            measurements = run(measure(options.nodes, options.changes, **config))
+        for loss_rate, seconds in zip(LOSS_RATES, measurements, strict=True):
             median, slowest = np.quantile(seconds, [0.5, 1.0]).round(4).tolist()
             name = f"{variant}, {loss_rate:.0%} lost" if loss_rate else variant
             results.append({"variant": name, "median_seconds": median, "max_seconds": slowest})

@@ -15,7 +15,7 @@ from gossiper.core.identity.local import check_values
 from gossiper.core.messages import States
 from gossiper.errors import ConfigError, ConfigTypeError, PublishError
 from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
-from gossiper.seeds import RELOAD_INTERVAL_SECONDS_MIN, parse_entries
+from gossiper.seeds import parse_entries
 from gossiper.version import __version__
 from peerkit.host_names import check_host_patterns
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
@@ -31,7 +31,7 @@ DIGEST_FORMS: Final = ("compact", "plain")
 _WILDCARD_HOSTS: Final = frozenset({"0.0.0.0", "::"})
 _DAY_SECONDS: Final = 86_400
 #: The keys of metadata whose values come from a setting.
-_SETTING_BY_KEY: Final = {"DC": "datacenter", "RACK": "rack", "RELEASE_VERSION": "release_version"}
+_SETTING_BY_KEY: Final = {"DC": "datacenter", "RACK": "rack"}
 #: The allowed values of each enumerated setting.
 _SETTING_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT"),
@@ -41,16 +41,13 @@ _SETTING_CHOICES: Final = {
 #: The inclusive minimum and maximum of each numeric setting.
 _SETTING_RANGES: Final = {
     "interval_seconds": (INTERVAL_MS_MIN / 1000, INTERVAL_MS_MAX / 1000),
-    "seed_reload_seconds": (int(RELOAD_INTERVAL_SECONDS_MIN), _DAY_SECONDS),
     "shadow_timeout_seconds": (0.001, _DAY_SECONDS),
     "rpc_timeout_seconds": (0.001, _DAY_SECONDS),
     "shutdown_grace_seconds": (0.001, _DAY_SECONDS),
-    "local_pause_seconds": (0.001, _DAY_SECONDS),
     "acceptable_pause_seconds": (0, 3600),
     "forget_seconds": (0, 3650 * _DAY_SECONDS),
     "phi_threshold": (0.1, 1000),
     "min_members": (1, ENDPOINTS_MAX),
-    "push_fanout": (0, 64),
 }
 
 
@@ -70,13 +67,10 @@ class GossipConfig:
         host_id: The UUID of the node. Default: the one in ``data_dir``, which is generated on the first start.
         datacenter: The name of the node's data center. Default: "datacenter1".
         rack: The name of the node's rack or availability zone. Default: "rack1".
-        release_version: The application version shown to operators. Default: the version of this library.
         metadata: The values to publish at startup, such as ``{"role": "web"}``. Default: none.
         seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
             ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
             finds no member at the other seeds. Default: none.
-        seed_reload_seconds: The interval at which seed files and DNS names are reloaded. Reloads are more frequent
-            during and after startup, and while this node has no live peer. Default: 60.
         shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
             cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
             Default: 30 gossip intervals, but at least 10 seconds.
@@ -89,8 +83,6 @@ class GossipConfig:
         rejoin: Join even though this node has permanently left the cluster. Default: False.
         interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
             otherwise in every fifth. Default: 1.
-        push_fanout: The number of neighbors to which a change is pushed immediately, without waiting for the next
-            round. With 0, changes spread only in rounds and crashes are detected later. Default: 4.
         quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
             Default: only LOAD.
         digest_form: The digest encoding: "compact", which is used with peers that support it, or "plain", for tools
@@ -101,8 +93,6 @@ class GossipConfig:
         phi_threshold: The suspicion level above which a node is suspected. A value of 8 corresponds to a silence that
             a healthy node exceeds with a probability of 10^-8. Default: 8.
         acceptable_pause_seconds: How long a process may pause without being suspected. Default: 3.
-        local_pause_seconds: The threshold for detecting a pause of the local process, and also the grace period after
-            it, during which no peer is suspected. Default: 5, but at most 10 gossip intervals with "heartbeats".
         forget_seconds: How long a node must be DOWN before it is dropped from the cluster view. 0 means never.
             Default: 86400 (one day).
         min_members: The number of live members, including this one, below which this node does not lead. Set it to a
@@ -151,12 +141,10 @@ class GossipConfig:
     host_id: str | None = None
     datacenter: str = DATACENTER_DEFAULT
     rack: str = RACK_DEFAULT
-    release_version: str | None = None
     metadata: Mapping[str, str] | tuple[tuple[str, str], ...] = ()
 
     # Joining
     seeds: tuple[str, ...] = ()
-    seed_reload_seconds: float = 60.0
     shadow_timeout_seconds: float | None = None
     initial_status: str = "NORMAL"
     replace: str | None = None
@@ -165,7 +153,6 @@ class GossipConfig:
 
     # Gossip
     interval_seconds: float = 1.0
-    push_fanout: int = 4
     quiet_keys: tuple[str, ...] = ()
     digest_form: str = "compact"
 
@@ -173,7 +160,6 @@ class GossipConfig:
     failure_detection: str = "monitors"
     phi_threshold: float = 8.0
     acceptable_pause_seconds: float = 3.0
-    local_pause_seconds: float | None = None
     forget_seconds: float = 86_400.0
 
     # Leadership
@@ -264,8 +250,10 @@ class GossipConfig:
 
     def _validate_metadata(self) -> list[str]:
         metadata = dict(self.metadata)
-        published: dict[str, str] = {}
-        parts = {name: {key: getattr(self, name) or ""} for key, name in _SETTING_BY_KEY.items()}
+        if "RELEASE_VERSION" in metadata:
+            return ["metadata: RELEASE_VERSION is the version of this library; use a lowercase key for your own"]
+        published = {"RELEASE_VERSION": __version__}
+        parts = {name: {key: getattr(self, name)} for key, name in _SETTING_BY_KEY.items()}
         for name, values in {**parts, "metadata": metadata}.items():
             try:
                 if values:
@@ -304,11 +292,6 @@ class GossipConfig:
     def interval_ms(self) -> int:
         """The gossip interval in milliseconds, as published to peers."""
         return round(self.interval_seconds * 1000)
-
-    @property
-    def release(self) -> str:
-        """The version published as RELEASE_VERSION: ``release_version`` if set, otherwise the library version."""
-        return self.release_version or __version__
 
     @property
     def exchange_timeout_seconds(self) -> float:

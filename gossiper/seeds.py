@@ -44,6 +44,8 @@ SEEDS_MAX: Final = 4_096
 SEED_SOURCES_MAX: Final = 64
 #: The maximum size of a seed file. It is enough for ``SEEDS_MAX`` endpoints of the maximum length.
 SEED_FILE_BYTES_MAX: Final = 2 * 1024 * 1024
+#: The mean time between reloads while the node has peers. Each interval varies by up to 10%.
+RELOAD_INTERVAL_SECONDS: Final = 60.0
 #: The minimum reload interval, which prevents busy polling.
 RELOAD_INTERVAL_SECONDS_MIN: Final = 1.0
 #: The delay before the next reload, as a fraction of the time since the node started or lost its last peer.
@@ -78,7 +80,6 @@ class Seeds:
 
     Args:
         entries: The seed entries, in the formats listed in the module docstring.
-        interval_seconds: The mean time between reloads. Each interval varies by up to 10%.
         rng: The random number generator for the jitter.
         on_change: A function that is called with the result of every reload that changes the list.
 
@@ -90,11 +91,9 @@ class Seeds:
         self,
         entries: Iterable[str],
         *,
-        interval_seconds: float,
         rng: Random,
         on_change: Callable[[ReloadResult], None] = lambda _: None,
     ) -> None:
-        self._interval_seconds = interval_seconds
         self._rng = rng
         self._on_change = on_change
         self._sources: dict[str, _SourceReader] = {}
@@ -129,17 +128,17 @@ class Seeds:
 
         Args:
             is_alone: A function that returns True while the node has no live peer. Without it, all reloads are
-                ``interval_seconds`` apart.
+                ``RELOAD_INTERVAL_SECONDS`` apart.
         """
         loop = asyncio.get_running_loop()
         searching_since = loop.time()
         while True:
             jitter = self._rng.uniform(-RELOAD_JITTER_FRACTION, RELOAD_JITTER_FRACTION)
             if is_alone is None or not self._sources:
-                await asyncio.sleep(self._interval_seconds * (1 + jitter))
+                await asyncio.sleep(RELOAD_INTERVAL_SECONDS * (1 + jitter))
             else:
                 was_alone = is_alone()
-                seconds = min(compute_backoff_seconds(loop.time() - searching_since), self._interval_seconds)
+                seconds = min(compute_backoff_seconds(loop.time() - searching_since), RELOAD_INTERVAL_SECONDS)
                 seconds = min(seconds, ALONE_RELOAD_SECONDS_MAX) if was_alone else seconds
                 poll_count = math.ceil(seconds / RELOAD_INTERVAL_SECONDS_MIN)
                 for _ in range(poll_count):

@@ -41,7 +41,7 @@ from gossiper.core.application_states import (
 from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.handover import Handover, Push
 from gossiper.core.dissemination.recipients import Recipients
-from gossiper.core.dissemination.rumours import FANOUT_DEFAULT, TIMER_TOLERANCE_SECONDS, Rumours
+from gossiper.core.dissemination.rumours import FANOUT, TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -132,6 +132,11 @@ CAPABILITIES: Final = f"plain,{COMPACT}"
 CAPABILITIES_PLAIN: Final = "plain"
 #: The number of neighbors of a member that relies on gossiped heartbeats. With fewer, they spread more slowly.
 HEARTBEAT_PARTNERS: Final = 32
+#: A longer gap between rounds means that this process was paused. Heartbeats that arrived meanwhile are still unread,
+#: so it convicts nobody on gossiped heartbeats for this long afterward. This is Cassandra's ``max_local_pause``.
+LOCAL_PAUSE_SECONDS: Final = 5.0
+#: The cap on that time without monitors. A pause must be noticed before it can make phi exceed the threshold.
+LOCAL_PAUSE_INTERVALS_MAX: Final = 10
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 16
 #: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
@@ -148,7 +153,6 @@ class EngineConfig:
     endpoint: str
     interval_ms: int
     phi_threshold: float = 8.0
-    local_pause_seconds: float = 5.0
     acceptable_pause_seconds: float = 3.0
     uses_monitors: bool = False
     """Whether monitors detect failures. Otherwise this node decides alone, from the heartbeats in digests."""
@@ -165,7 +169,6 @@ class EngineConfig:
     """How long this node searches for members before it leads alone, if none replied during the shadow round."""
     min_members: int = 1
     forget_seconds: float = math.inf
-    push_fanout: int = FANOUT_DEFAULT
     quiet_keys: tuple[str, ...] = ()
     allowed_networks: tuple[str, ...] = ()
     signatures: Signatures | None = None
@@ -214,10 +217,7 @@ class GossipEngine:
         self.state.claim_host_id()
         self.state.restore_peers(config.known_peers, config.saved_peers)
         self.state.drain_events()
-        self.overlay = Overlay(
-            self.state,
-            max(config.push_fanout or FANOUT_DEFAULT, MONITOR_COUNT if config.uses_monitors else HEARTBEAT_PARTNERS),
-        )
+        self.overlay = Overlay(self.state, max(FANOUT, MONITOR_COUNT) if config.uses_monitors else HEARTBEAT_PARTNERS)
         self.monitors = Monitors(
             self.state,
             self.overlay,
@@ -227,12 +227,10 @@ class GossipEngine:
             acceptable_pause_seconds=config.acceptable_pause_seconds,
         )
         health = self.monitors.health
-        self._rumours = Rumours(
-            self.state, self.overlay, health, fanout=config.push_fanout, quiet_keys=config.quiet_keys
-        )
+        self._rumours = Rumours(self.state, self.overlay, health, quiet_keys=config.quiet_keys)
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
         self._recipients = Recipients(self.state, self.overlay, config.reported_peers, interval_seconds, rng)
-        self.handover = Handover(self.state, self._recipients, config.push_fanout or FANOUT_DEFAULT)
+        self.handover = Handover(self.state, self._recipients)
         self.user_events = UserEvents(self.state, self._rumours, self.handover)
         supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self._participation = Participation(
@@ -254,6 +252,9 @@ class GossipEngine:
         self._rng = rng
         self._last_round_at = now.monotonic
         self._round_due = math.inf
+        self._local_pause_seconds = LOCAL_PAUSE_SECONDS
+        if not config.uses_monitors:
+            self._local_pause_seconds = min(LOCAL_PAUSE_SECONDS, LOCAL_PAUSE_INTERVALS_MAX * interval_seconds)
         self._no_conviction_until = -math.inf
         self._wake_at = math.inf
 
@@ -424,9 +425,9 @@ class GossipEngine:
         effects: list[Effect] = [*self.local.tick()]
         if self._is_watched:
             effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
-        if paused_seconds > max(self.config.local_pause_seconds, 2 * self.config.interval_ms / 1000):
+        if paused_seconds > max(self._local_pause_seconds, 2 * self.config.interval_ms / 1000):
             # This process was paused, so every peer falsely appears to have been silent.
-            self._no_conviction_until = now + self.config.local_pause_seconds
+            self._no_conviction_until = now + self._local_pause_seconds
             text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         if now >= self._no_conviction_until:
@@ -835,7 +836,7 @@ class GossipEngine:
         state, farewell = self.state, Farewell(self.state.sender, self._build_local_state())
         # The monitors come first, because they would otherwise investigate this node's silence.
         monitors = self.monitors.find_monitors(state.local_slot) if state.uses_monitors else []
-        count = min(len(state.live_slots()), ANNOUNCE_PEERS_MAX) or FANOUT_DEFAULT
+        count = min(len(state.live_slots()), ANNOUNCE_PEERS_MAX) or FANOUT
         return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self._recipients.rank())))[:count]]
 
     def _enable(self, generation: int) -> None:
@@ -849,7 +850,7 @@ class GossipEngine:
         now = self.state.now.monotonic
         self.monitors.health.record_gossip_disabled(self._last_round_at, now)
         self._last_round_at, self._round_due = now, math.inf
-        self._no_conviction_until = now + self.config.local_pause_seconds
+        self._no_conviction_until = now + self._local_pause_seconds
         self._participation.rejoin()
         self.monitors.verify_convictions(self.state.live_slots().tolist())
         self.schedule.record_difference()

@@ -32,6 +32,7 @@ from gossiper.member.reports import (
 )
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription, Watch
+from gossiper.version import __version__
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ class GossiperBase:
             uptime_seconds=runner.clock().monotonic - runner.started_at.monotonic,
             datacenter=config.datacenter,
             rack=config.rack,
-            release_version=config.release,
+            release_version=__version__,
             interval_seconds=config.interval_seconds,
             seeds=runner.seeds.seeds,
             counters=tuple(self.metrics.snapshot()),

@@ -144,7 +144,6 @@ class ProtocolRunner:
         self.seeds = Seeds(
             config.seeds,
             rng=self._rng,
-            interval_seconds=config.seed_reload_seconds,
             on_change=self._on_seeds_changed,
         )
         self.started_at = Now(0.0, 0.0)

@@ -31,6 +31,7 @@ from gossiper.member.persistence import HostIdentity, MemberFiles, decode_saved_
 from gossiper.member.port_scan import PortScan
 from gossiper.seeds import ALONE_RELOAD_SECONDS_MAX, ReloadResult, Seeds, compute_backoff_seconds
 from gossiper.transport.base import Handler, Transport
+from gossiper.version import __version__
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:
@@ -403,20 +404,15 @@ def _find_previous_generation(identity: HostIdentity, verdict: ShadowResult, gen
 
 def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
     """Build the engine's configuration from ``config``. The caller adds the seeds and known peers."""
-    local_pause_seconds = 5.0
-    if config.failure_detection == "heartbeats":
-        local_pause_seconds = min(5.0, 10 * config.interval_seconds)
     return EngineConfig(
         cluster_name=config.cluster_name,
         endpoint=endpoint,
         interval_ms=config.interval_ms,
         phi_threshold=config.phi_threshold,
-        local_pause_seconds=config.local_pause_seconds or local_pause_seconds,
         acceptable_pause_seconds=config.acceptable_pause_seconds,
         uses_monitors=config.failure_detection == "monitors",
         forget_seconds=config.forget_seconds or math.inf,
         min_members=config.min_members,
-        push_fanout=config.push_fanout,
         quiet_keys=config.quiet_keys,
         allowed_networks=config.allowed_networks or (LOOPBACK if endpoint in Networks(LOOPBACK) else ()),
     )
@@ -433,7 +429,7 @@ def _build_initial_values(
         **dict(config.metadata),
         ApplicationState.DC: config.datacenter,
         ApplicationState.RACK: config.rack,
-        ApplicationState.RELEASE_VERSION: config.release,
+        ApplicationState.RELEASE_VERSION: __version__,
         ApplicationState.NET_VERSION: str(PROTOCOL_VERSION),
         ApplicationState.CAPABILITIES: ",".join(capabilities),
         ApplicationState.HOST_ID: host_id,

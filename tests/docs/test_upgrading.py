@@ -17,7 +17,7 @@ SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
 
 
 def test_rolling_restart_does_not_repeat_the_job(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(find_example(PAGE, "release_version"), {})
+    exec(find_example(PAGE, "write_report"), {})
     output = capsys.readouterr().out
     assert_output_matches(SESSION["python rolling.py"], output, exact=True)
     assert output.count("the hourly job runs") == 1

@@ -33,7 +33,7 @@ A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 
 
 def make_seeds(*entries: str, **options: Any) -> Seeds:
-    return Seeds(entries, rng=Random(1), **{"interval_seconds": 60.0, **options})
+    return Seeds(entries, rng=Random(1), **options)
 
 
 async def load_seeds(*entries: str) -> tuple[str, ...]:
@@ -391,7 +391,7 @@ def test_sources_are_reloaded_every_interval_with_jitter(
         return read_text(self, *args, **options)
 
     async def scenario() -> None:
-        seeds = make_seeds(f"file:{path}", interval_seconds=10)
+        seeds = make_seeds(f"file:{path}")
         reload_task = asyncio.create_task(seeds.run())
         await asyncio.sleep(1000)
         path.write_text("nowhere")
@@ -399,6 +399,7 @@ def test_sources_are_reloaded_every_interval_with_jitter(
         reload_task.cancel()
         assert seeds.seeds == (A,)
 
+    monkeypatch.setattr("gossiper.seeds.RELOAD_INTERVAL_SECONDS", 10)
     monkeypatch.setattr(Path, "read_text", read_and_record_time)
     run(scenario())
     gaps = [later - earlier for earlier, later in itertools.pairwise(times)]

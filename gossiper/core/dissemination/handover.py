@@ -2,7 +2,7 @@
 
 A rumour is pushed once, to live peers. That is not enough if no peer is marked alive yet, if the chosen peers have
 crashed or are stopping, or if this node stops before the push. This module watches the pushes and their replies, and
-sends an item again until ``fanout`` peers have acknowledged it or no peer is left. The current neighbors must be among
+sends an item again until ``FANOUT`` peers have acknowledged it or no peer is left. The current neighbors must be among
 them, because a member whose predecessors have all failed is otherwise reached only by chance. In a healthy cluster, it
 sends nothing. It keeps working after the shutdown has been announced, until the caller calls ``finish``.
 
@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from gossiper.core.dissemination.recipients import Recipients
-from gossiper.core.dissemination.rumours import BATCH_SECONDS, TIMER_TOLERANCE_SECONDS, take_batch
+from gossiper.core.dissemination.rumours import BATCH_SECONDS, FANOUT, TIMER_TOLERANCE_SECONDS, take_batch
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.messages import Farewell, GossipDigestAck2, Rumour, UserEvent
 from gossiper.core.state import ClusterState
@@ -68,11 +68,10 @@ class _Progress:
 class Handover:
     """Sends items again until peers acknowledge them. The caller must call ``step`` at the monotonic time ``due``."""
 
-    def __init__(self, state: ClusterState, recipients: Recipients, fanout: int) -> None:
+    def __init__(self, state: ClusterState, recipients: Recipients) -> None:
         self.due = math.inf
         self._state = state
         self._recipients = recipients
-        self._fanout = fanout
         self._items: dict[_Item, _Progress] = {}
         self._unacknowledged: set[_Item] = set()
         """The items of the local application that no peer has acknowledged."""
@@ -157,14 +156,14 @@ class Handover:
 
     def _is_delivered(self, progress: _Progress) -> bool:
         return (
-            progress.ack_count >= self._fanout
+            progress.ack_count >= FANOUT
             and progress.settled_peers.issuperset(progress.newcomers)
             and progress.holders.issuperset(self._list_required_neighbors())
         )
 
     def _list_required_neighbors(self) -> tuple[str, ...]:
         """Return the neighbors that must acknowledge an item. A stopping node leaves them to the other holders."""
-        return () if self._is_closing else self._recipients.neighbors[: self._fanout]
+        return () if self._is_closing else self._recipients.neighbors[:FANOUT]
 
     def _find_items(self, message: Push) -> list[tuple[_Item, _Progress]]:
         items: list[_Item] = list(message.user_events) if isinstance(message, Rumour) else []
@@ -231,7 +230,7 @@ class Handover:
             ]
             # The awaited peers do not count, because they may have crashed.
             untried_peers = (peer for peer in recipients if peer not in excluded_peers and peer not in peers)
-            peers += list(islice(untried_peers, max(0, self._fanout - progress.ack_count)))
+            peers += list(islice(untried_peers, max(0, FANOUT - progress.ack_count)))
         return peers
 
     def _build_message(self, items: list[_Item]) -> Rumour:

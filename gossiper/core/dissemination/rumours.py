@@ -39,8 +39,8 @@ from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 from gossiper.limits import HOPS_MAX, USER_EVENTS_BYTES_MAX
 
-#: The default number of neighbors to which each node pushes an update.
-FANOUT_DEFAULT: Final = 4
+#: The number of neighbors to which each node pushes an update.
+FANOUT: Final = 4
 #: The time after a push during which further updates are batched into the next message.
 BATCH_SECONDS: Final = 0.02
 #: The time by which each point of the local health score extends that.
@@ -111,21 +111,12 @@ class Rumours:
     """Queues and batches outgoing rumours. The caller must call ``send`` again at the monotonic time ``due``."""
 
     def __init__(
-        self,
-        state: ClusterState,
-        overlay: Overlay,
-        health: LocalHealth,
-        *,
-        fanout: int = FANOUT_DEFAULT,
-        quiet_keys: Iterable[str] = (),
+        self, state: ClusterState, overlay: Overlay, health: LocalHealth, *, quiet_keys: Iterable[str] = ()
     ) -> None:
         self.due = math.inf
         self.dropped_count = 0
         """The number of updates that were not pushed because of a limit. The engine reads and resets it."""
         self._state, self._overlay, self._health = state, overlay, health
-        self._fanout = fanout or FANOUT_DEFAULT
-        self._pushes_states = fanout > 0
-        """Whether state changes are pushed. User events are always pushed, because digests do not carry them."""
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
         self._queue: dict[Update, _Rumour] = {}
         self._user_event_queue: dict[Update, _Rumour] = {}
@@ -203,7 +194,7 @@ class Rumours:
 
     def _enqueue(self, update: Update, rumour: _Rumour, hops: int) -> None:
         is_user_event = isinstance(update, UserEvent)
-        if hops >= HOPS_MAX or not (is_user_event or self._pushes_states):
+        if hops >= HOPS_MAX:
             return
         queue = self._user_event_queue if is_user_event else self._queue
         if rumour.is_join and update not in queue:
@@ -231,8 +222,8 @@ class Rumours:
             self._next_joins_at = now + intervals * table.interval_ms.item(self._state.local_slot) / 1000
         effects: list[Effect] = []
         is_urgent = any(rumour.is_urgent for rumour in self._queue.values())
-        if self._push_budget.refill(now) < (-PUSHES_PER_SECOND_MAX if is_urgent else self._fanout):
-            self._next_message_at = now + self._fanout / PUSHES_PER_SECOND_MAX
+        if self._push_budget.refill(now) < (-PUSHES_PER_SECOND_MAX if is_urgent else FANOUT):
+            self._next_message_at = now + FANOUT / PUSHES_PER_SECOND_MAX
         elif now >= self._next_message_at - TIMER_TOLERANCE_SECONDS:
             rumours, self._queue = self._queue, {}
             for event in take_batch(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours)):
@@ -267,7 +258,7 @@ class Rumours:
         }
         self.dropped_count += len(all_states) - len(states)
         effects: list[Effect] = []
-        for peer in self._overlay.neighbors[: self._fanout]:
+        for peer in self._overlay.neighbors[:FANOUT]:
             news = {update: rumour for update, rumour in rumours.items() if peer not in rumour.known_by}
             if news:
                 message = Rumour(

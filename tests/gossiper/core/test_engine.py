@@ -28,6 +28,7 @@ from gossiper.core.messages import (
     GossipDigestAck2,
     GossipDigestSyn,
     Receipt,
+    Rumour,
     Sender,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
@@ -163,7 +164,8 @@ def test_tick_version_and_generation_arithmetic() -> None:
 
 
 def test_ack2_reply_reports_whether_states_were_new() -> None:
-    cluster = Cluster(2, push_fanout=0)
+    cluster = Cluster(2)
+    cluster.dropped_request_types.add(Rumour)
     cluster.run(4)
     engine = cluster.engines[B]
     cluster.dispatch(B, Publish({"a": "1"}, 1))

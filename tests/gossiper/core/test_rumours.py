@@ -61,13 +61,6 @@ def test_quiet_keys_and_old_states_are_not_pushed() -> None:
     assert pushes < 4 * 40, "the new node should not push the 30 states that it has just learned"
 
 
-def test_push_can_be_disabled() -> None:
-    cluster = make_converged_cluster(10, push_fanout=0)
-    cluster.sent_counts.clear()
-    cluster.dispatch(C, StatusChangeRequested("LEAVING"))
-    assert not cluster.sent_counts
-
-
 def test_pushes_stay_within_budget() -> None:
     cluster = make_converged_cluster(12)
     cluster.sent_counts.clear()

@@ -145,7 +145,7 @@ def test_restart_preserves_replaces_value() -> None:
     cluster.run(40)
     replaces_value = f"host-{C},{generation}"
     cluster.cut_links = {(B, D), (D, B), (A, B), (B, A)}
-    cluster.add(D, values={"REPLACES": replaces_value}, push_fanout=0)
+    cluster.add(D, values={"REPLACES": replaces_value})
     cluster.run(3)
     assert C not in cluster.get_view(A)
     assert C in cluster.get_view(B)

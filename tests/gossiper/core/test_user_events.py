@@ -111,9 +111,8 @@ def test_events_are_delivered_once_with_increasing_lamport_times_despite_reorder
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fanout", [4, 0])
-def test_event_reaches_all_nodes_without_gossip_round(fanout: int) -> None:
-    cluster = make_converged_cluster(40, push_fanout=fanout)
+def test_event_reaches_all_nodes_without_gossip_round() -> None:
+    cluster = make_converged_cluster(40)
     cluster.sent_counts.clear()
     event = broadcast(cluster, C, "deploy")
     cluster.advance_time(0.2)

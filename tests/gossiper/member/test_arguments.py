@@ -186,7 +186,7 @@ def test_setting_of_wrong_type_is_a_type_error(build: Callable[..., object], set
         ("metadata", {"a": "x" * 20_000}),
         ("metadata", {"a": SURROGATE}),
         ("rack", "x" * 20_000),
-        ("release_version", "x" * 20_000),
+        ("metadata", {"RELEASE_VERSION": "1"}),
         ("interval_seconds", math.nan),
         ("cluster_name", SURROGATE),
     ],

@@ -10,7 +10,7 @@ from members import Members, cluster_of, delay_by
 CONVICTION_AND_RECOVERY_EVENTS = ["joined", "alive", "dead: convicted", "alive"]
 
 
-@cluster_of(4, push_fanout=0)
+@cluster_of(4)
 async def test_both_sides_converge_after_partition(cluster: Members) -> None:
     """After a partition heals, both sides learn of the value changes and the restart that happened during it."""
     a, b, c, d = cluster.nodes
