@@ -13,7 +13,7 @@ from gossiper.version import __version__ as __version__
 TYPE_CHECKING = False  # Defined here because ``typing`` takes longer to import than this package.
 if TYPE_CHECKING:
     from gossiper.config import GossipConfig
-    from gossiper.core.application_states import ApplicationState, Status
+    from gossiper.core.application_states import Status
     from gossiper.core.events import (
         EndpointAlive,
         EndpointDead,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
         StateChanged,
     )
     from gossiper.core.identity.removal import RemovalTarget
-    from gossiper.core.messages import Liveness, Opinion, UserEvent
+    from gossiper.core.messages import UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
         ConfigError,
@@ -44,19 +44,15 @@ if TYPE_CHECKING:
         LifecycleError,
         LocalStateError,
         NotRunningError,
-        PeerProtocolError,
         PublishError,
-        TransportError,
     )
-    from gossiper.explain.explanation import Explanation
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
     from gossiper.member.jobs import Tenure
     from gossiper.member.reports import LeaveReport
-    from gossiper.member.subscriptions import Subscription, Watch, WatchedValue
+    from gossiper.member.subscriptions import WatchedValue
 
 __all__ = [
-    "ApplicationState",
     "AsyncGossiper",
     "ConfigError",
     "DeliveryError",
@@ -73,7 +69,6 @@ __all__ = [
     "EndpointView",
     "Event",
     "EventsMissed",
-    "Explanation",
     "GossipConfig",
     "GossipError",
     "Gossiper",
@@ -82,22 +77,16 @@ __all__ = [
     "LeaderChanged",
     "LeaveReport",
     "LifecycleError",
-    "Liveness",
     "LocalStateError",
     "LocalStopped",
     "NotRunningError",
-    "Opinion",
     "Owner",
-    "PeerProtocolError",
     "PublishError",
     "RemovalTarget",
     "StateChanged",
     "Status",
-    "Subscription",
     "Tenure",
-    "TransportError",
     "UserEvent",
-    "Watch",
     "WatchedValue",
     "format_explanation",
 ]

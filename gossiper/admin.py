@@ -31,7 +31,9 @@ from gossiper.core.identity.removal import RemovalTarget
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
+from gossiper.member.base import find_certificate_error
 from gossiper.member.gossiper import AsyncGossiper
+from gossiper.member.reports import compute_evidence_ages
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
 from peerkit.rpc.admission import require_operator
@@ -132,6 +134,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def __init__(self, node: AsyncGossiper, application: Application | None = None) -> None:
         self._node = node
+        self._runner, self._loop = node._runner, node._loop  # noqa: SLF001 - internal to the library
         self._application = application
         self._operation_task: asyncio.Task[Any] | None = None
         self._is_drained = False
@@ -188,10 +191,11 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     @_rpc
     async def GetClusterView(self, _: admin_pb2.GetClusterViewRequest) -> admin_pb2.GetClusterViewResponse:  # noqa: N802 - generated name, as all below
         """Return this node's view of all endpoints."""
-        evidence_ages = self._node.evidence_ages()
+        runner = self._runner
+        evidence_ages = runner.access.read(lambda: compute_evidence_ages(runner.engine.state, runner.clock()))
         members = sorted(self._node.members(), key=lambda view: view.endpoint)
         return admin_pb2.GetClusterViewResponse(
-            cluster_name=self._node.cluster_name,
+            cluster_name=self._node.config.cluster_name,
             local_endpoint=self._node.endpoint,
             endpoints=(_encode_endpoint_view(view, evidence_ages.get(view.endpoint, -1.0)) for view in members),
         )
@@ -206,7 +210,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Return this node's identity, settings and counters."""
         info = self._node.info()
         local_view = self._get_local_view()
-        certificate_error = self._node.certificate_error
+        certificate_error = find_certificate_error(self._node.config)
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
             memory_resident_bytes=get_resident_memory_bytes(),
@@ -230,7 +234,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def GetRevocations(self, _: admin_pb2.GetRevocationsRequest) -> admin_pb2.GetRevocationsResponse:  # noqa: N802
         """Return the revocation lists, and the certificate and the revocation state of every member."""
         response = admin_pb2.GetRevocationsResponse(local_endpoint=self._node.endpoint)
-        revocations = self._node._runner.revocations  # noqa: SLF001 - internal to the library
+        revocations = self._runner.revocations
         if revocations is None:
             return response
         from gossiper.member.revocations import list_member_certificates  # noqa: PLC0415 - requires TLS
@@ -280,7 +284,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         if self._application is not None:
             await self._application.stop_serving("draining")
         if self._node.info().gossip_active:
-            await self._node.drain()
+            self._node.set_health(serving=False, reason="draining")
+            # Unlike ``disable_gossip()``, this also works while the node is joining, because a drain is never undone.
+            await self._loop.run(self._runner.disable_gossip)
         return admin_pb2.DrainResponse(endpoint=endpoint)
 
     @_operation
@@ -376,11 +382,11 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def Revoke(self, request: admin_pb2.RevokeRequest) -> admin_pb2.RevokeResponse:  # noqa: N802
         """Apply a signed revocation list, which then spreads to all members."""
         self._require_gossip()
-        revocations = self._node._runner.revocations  # noqa: SLF001 - internal to the library
+        revocations = self._runner.revocations
         if revocations is None:
             raise LifecycleError("this node runs without TLS, so it has no certificates to revoke")
         # The list may revoke the caller, whose call is then cancelled.
-        await asyncio.shield(self._node._loop.run(revocations.submit, request.signed_list))  # noqa: SLF001 - as above
+        await asyncio.shield(self._loop.run(revocations.submit, request.signed_list))
         return admin_pb2.RevokeResponse()
 
     @_rpc

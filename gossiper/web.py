@@ -204,7 +204,7 @@ class WebPage(RequestGuard):
     def _describe_members(self, members: Sequence[EndpointView]) -> dict[str, object]:
         node = self._node
         return {
-            "cluster": node.cluster_name,
+            "cluster": node.config.cluster_name,
             "observer": node.endpoint,
             "tls_optional": [
                 view.endpoint for view in members if TLS_OPTIONAL in (view.get("CAPABILITIES") or "").split(",")

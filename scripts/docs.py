@@ -48,18 +48,18 @@ SETTINGS: Final = {
 API_PAGES: Final = {
     "gossiper": {
         "Joining a cluster": "Gossiper AsyncGossiper GossipConfig",
-        "Members": "EndpointView Owner Liveness Status ApplicationState",
-        "Metadata": "WatchedValue Watch",
+        "Members": "EndpointView Owner Status",
+        "Metadata": "WatchedValue",
         "Leadership": "Leader Tenure LeaderChanged",
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
-        "LocalStopped Subscription",
+        "LocalStopped",
         "Broadcasts": "UserEvent",
     },
     "gossiper.testing": {
         "Test clusters": "BlockingCluster MemoryCluster",
-        "Network faults": "MemoryNetwork Fault FaultKind Crossing MemoryTransport",
-        "Virtual time": "run RunVirtual VirtualClock VirtualRunner VirtualEventLoop",
+        "Network faults": "MemoryNetwork Fault FaultKind Crossing",
+        "Virtual time": "run RunVirtual VirtualClock",
     },
     "gossiper_tools.tablediff": {
         "Functions": "compare repair repair_schema",

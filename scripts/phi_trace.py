@@ -20,7 +20,8 @@ from typing import Final
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from gossiper import GossipConfig, Gossiper, Liveness
+from gossiper import GossipConfig, Gossiper
+from gossiper.core.messages import Liveness
 from gossiper.member.reports import PhiReport
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "phi.svg"

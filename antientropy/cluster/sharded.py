@@ -44,7 +44,7 @@ from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
-from gossiper import ApplicationState, AsyncGossiper, DeliveryError, GossipError, LeaveReport, PublishError
+from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, PublishError
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -255,9 +255,7 @@ class ShardedNode(ReplicaNode):
         values: dict[str, str | None] = {JOINING_KEY: "true" if self._is_joining else None}
         if now >= self._load_due_at:
             self._load_due_at = now + _LOAD_INTERVALS * gossiper.config.interval_seconds
-            values[ApplicationState.LOAD] = str(
-                float(await in_thread(self._executors[0], lambda: self.store.stored_bytes))
-            )
+            values["LOAD"] = str(float(await in_thread(self._executors[0], lambda: self.store.stored_bytes)))
         view = gossiper.member(gossiper.endpoint)
         if view is not None and (changes := {key: value for key, value in values.items() if view.get(key) != value}):
             with suppress(GossipError):  # An operator may have disabled gossip.

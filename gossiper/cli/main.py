@@ -118,10 +118,7 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     callback=_parse_states,
     help="Publish an application state. May be repeated.",
 )
-@click.option("--datacenter", metavar="NAME", help="Data center name.  [default: datacenter1]")
-@click.option("--rack", metavar="NAME", help="Rack name.  [default: rack1]")
 @click.option("--interval", "interval_seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
-@click.option("--replace", metavar="HOST_ID", help="Replace this dead node. Also accepts HOST:PORT.")
 @click.option("--rejoin", is_flag=True, default=None, help="Join even though this node has left the cluster.")
 @click.option(
     "--tls",

@@ -126,7 +126,7 @@ def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
 
 async def _print_events(member: AsyncGossiper, listeners: Mapping[str, str | None], output: EventWriter) -> None:
     events = member.events()
-    start_fields = {"event": "started", "endpoint": member.endpoint, "cluster_name": member.cluster_name}
+    start_fields = {"event": "started", "endpoint": member.endpoint, "cluster_name": member.config.cluster_name}
     identity = {"generation": member.generation, "host_id": member.host_id}
     await output.write_event({**start_fields, **identity, **listeners})
     async for event in events:

@@ -90,11 +90,6 @@ def check_endpoint(name: str, value: object) -> str:
         raise ValueError(f"{name}: {error}") from None
 
 
-def is_function_list(value: object) -> bool:
-    """Return True if ``value`` is a list or tuple of callables."""
-    return isinstance(value, list | tuple) and all(map(callable, value))
-
-
 def check_payload(value: object) -> bytes:
     """Return the bytes of a payload. A string is encoded as UTF-8."""
     if isinstance(value, bytes | bytearray | memoryview):

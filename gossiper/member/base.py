@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeVar
 
+from gossiper.config import GossipConfig
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -28,7 +29,6 @@ from gossiper.member.reports import (
     FailureDetectorReport,
     NodeInfo,
     build_failure_detector_report,
-    compute_evidence_ages,
 )
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription, Watch
@@ -65,12 +65,6 @@ class GossiperBase:
         """
         return self._runner.failure
 
-    @property
-    def certificate_error(self) -> str:
-        """The reason why peers reject this node's certificate, which is expiry or revocation, or an empty string."""
-        tls = self.config.credentials()
-        return "" if tls is None else tls.rejection_reason
-
     def not_ready_reason(self) -> str:
         """Check whether this node should receive requests, for use in readiness probes.
 
@@ -84,18 +78,13 @@ class GossiperBase:
                 return self.failure or "gossip is disabled"
         except NotRunningError:
             return "the node is starting"
-        if self.certificate_error:
-            return self.certificate_error
+        if certificate_error := find_certificate_error(self.config):
+            return certificate_error
         if not local_view.serving:
             return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
         return (
             "the application is not accepting requests" if local_view.get(ApplicationState.RPC_READY) == "false" else ""
         )
-
-    @property
-    def cluster_name(self) -> str:
-        """The name of the cluster."""
-        return self.config.cluster_name
 
     @property
     def endpoint(self) -> str:
@@ -505,17 +494,6 @@ class GossiperBase:
 
     # -- failure detection -------------------------------------------------------------------------------------------
 
-    def evidence_ages(self) -> dict[str, float]:
-        """Return the time since each endpoint was last known to be alive.
-
-        Returns:
-            The seconds since the last heartbeat or probe reply, by endpoint. Endpoints without either are omitted.
-
-        Raises:
-            NotRunningError: The gossiper has not been started.
-        """
-        return self._read(lambda engine: compute_evidence_ages(engine.state, self._runner.clock()))
-
     def failure_detector(self) -> FailureDetectorReport:
         """Report the current state of the failure detector.
 
@@ -527,3 +505,9 @@ class GossiperBase:
         """
         runner = self._runner
         return self._read(lambda engine: build_failure_detector_report(engine, runner.recorder, runner.clock()))
+
+
+def find_certificate_error(config: GossipConfig) -> str:
+    """Return why peers reject the node's certificate, which is expiry or revocation, or an empty string."""
+    tls = config.credentials()
+    return "" if tls is None else tls.rejection_reason

@@ -31,7 +31,7 @@ from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
 from gossiper.member.peer_views import collect_opinions
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, is_forked
 from gossiper.member.reports import LeaveReport
-from gossiper.member.runner import Clock, ProtocolRunner, Services, system_clock
+from gossiper.member.runner import Clock, ProtocolRunner, system_clock
 from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
@@ -78,10 +78,8 @@ class AsyncGossiper(GossiperBase):
     Args:
         config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the processes of one machine
             (at most 64) find each other on loopback ports that are derived from it.
-        services: Functions that add the application's gRPC services to this node's server. Each is called with the
-            server before it starts. The services run on the event loop on which the gossiper was started.
         own_thread: If True, the protocol runs in a dedicated thread. If False, it shares the caller's event loop, so
-            calls to ``services`` use less CPU, but other nodes consider this node down while that loop is blocked.
+            calls to added services use less CPU, but other nodes consider this node down while that loop is blocked.
             The default is True unless ``transport`` is given.
         transport: A replacement for the gRPC transport, for tests.
         clock: A function that returns the monotonic time and the wall-clock time, for tests.
@@ -110,7 +108,6 @@ class AsyncGossiper(GossiperBase):
         self,
         config: GossipConfig | str | None = None,
         *,
-        services: Services = (),
         own_thread: bool | None = None,
         transport: Transport | None = None,
         clock: Clock = system_clock,
@@ -119,8 +116,6 @@ class AsyncGossiper(GossiperBase):
     ) -> None:
         config = resolve_config(config, settings)
         arguments.check_flag("own_thread", own_thread, optional=True)
-        if not arguments.is_function_list(services):
-            arguments.reject_type("services", services, "a list of functions")
         if transport is not None and not hasattr(transport, "send"):
             arguments.reject_type("transport", transport, "a Transport")
         if not callable(clock):
@@ -130,7 +125,7 @@ class AsyncGossiper(GossiperBase):
         metrics = GossipMetrics() if metrics is None else metrics
         own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
-        self._services: list[Callable[[grpc.aio.Server], None]] = list(services)
+        self._services: list[Callable[[grpc.aio.Server], None]] = []
         self._has_been_started = False
         register_services = functools.partial(self._register_services, is_relayed=own_thread)
         runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
@@ -181,7 +176,7 @@ class AsyncGossiper(GossiperBase):
             self._loop.wait(self._runner.stop)
 
     def add_service(self, register: Callable[[grpc.aio.Server], None]) -> None:
-        """Add a gRPC service to this node's server, like an entry of ``services``.
+        """Add a gRPC service to this node's server. It runs on the event loop on which the gossiper is started.
 
         Args:
             register: A function that is called with the server before it starts.
@@ -432,17 +427,6 @@ class AsyncGossiper(GossiperBase):
         return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
 
     @_in_protocol_loop
-    async def drain(self) -> None:
-        """Mark this node as not serving and announce its shutdown. The process keeps running without gossip.
-
-        Raises:
-            DeliveryError: No peer acknowledged a broadcast or a published value. Gossip is disabled.
-            NotRunningError: Gossip is already disabled.
-        """
-        self.set_health(serving=False, reason="draining")
-        await self._runner.disable_gossip()
-
-    @_in_protocol_loop
     async def disable_gossip(self) -> None:
         """Announce a shutdown and stop gossiping until :meth:`enable_gossip` is called.
 
@@ -532,7 +516,7 @@ class AsyncGossiper(GossiperBase):
         if endpoint == self.endpoint:
             return None
         view = self.member(endpoint)
-        sender = Sender(self.cluster_name, PROTOCOL_VERSION, self.endpoint, self.generation)
+        sender = Sender(self.config.cluster_name, PROTOCOL_VERSION, self.endpoint, self.generation)
         request = EchoRequest(sender, 0 if view is None else view.generation)
         if view is None or not view.alive:
             # Only a new connection attempt reports why the endpoint is unreachable.
@@ -730,7 +714,6 @@ class Gossiper(GossiperBase):
     publish = _make_blocking(AsyncGossiper.publish)
     broadcast = _make_blocking(AsyncGossiper.broadcast)
     leave = _make_blocking(AsyncGossiper.leave)
-    drain = _make_blocking(AsyncGossiper.drain)
     disable_gossip = _make_blocking(AsyncGossiper.disable_gossip)
     enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)
     reload_seeds = _make_blocking(AsyncGossiper.reload_seeds)

@@ -14,13 +14,9 @@ from gossiper.testing.cluster import MemoryCluster
 from gossiper.testing.virtual_loop import (
     VirtualClock,
     VirtualDeadlockError,
-    VirtualEventLoop,
     VirtualLimitError,
-    VirtualRunner,
-    VirtualTimeError,
     run,
 )
-from gossiper.transport.memory import MemoryTransport
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 
 RunVirtual = Callable[..., Any]
@@ -33,13 +29,9 @@ __all__ = [
     "FaultKind",
     "MemoryCluster",
     "MemoryNetwork",
-    "MemoryTransport",
     "RunVirtual",
     "VirtualClock",
     "VirtualDeadlockError",
-    "VirtualEventLoop",
     "VirtualLimitError",
-    "VirtualRunner",
-    "VirtualTimeError",
     "run",
 ]

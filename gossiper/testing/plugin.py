@@ -23,7 +23,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock, VirtualRunner
+from gossiper.testing import BlockingCluster, MemoryCluster, RunVirtual, VirtualClock
+from gossiper.testing.virtual_loop import VirtualRunner
 
 
 @pytest.fixture

@@ -107,7 +107,7 @@ class VirtualEventLoop(asyncio.BaseEventLoop):
 
     Example:
         >>> import asyncio
-        >>> from gossiper.testing import VirtualEventLoop
+        >>> from gossiper.testing.virtual_loop import VirtualEventLoop
         >>> loop = VirtualEventLoop()
         >>> loop.run_until_complete(asyncio.sleep(600))
         >>> loop.elapsed_seconds
@@ -435,7 +435,7 @@ class VirtualRunner:
 
     Example:
         >>> import asyncio
-        >>> from gossiper.testing import VirtualRunner
+        >>> from gossiper.testing.virtual_loop import VirtualRunner
         >>> with VirtualRunner() as runner:
         ...     runner.run(asyncio.sleep(60))
         ...     runner.run(asyncio.sleep(30))

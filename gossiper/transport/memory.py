@@ -34,7 +34,8 @@ class MemoryTransport:
 
     Example:
         >>> from gossiper import AsyncGossiper, GossipConfig
-        >>> from gossiper.testing import MemoryNetwork, MemoryTransport, run
+        >>> from gossiper.testing import MemoryNetwork, run
+        >>> from gossiper.transport.memory import MemoryTransport
         >>> async def main():
         ...     config = GossipConfig(cluster_name="shop", listen="127.0.0.1:7000")
         ...     transport = MemoryTransport(MemoryNetwork(), config.listen)

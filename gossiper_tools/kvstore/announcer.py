@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from antientropy.errors import StoreError
-from gossiper import ApplicationState, AsyncGossiper, GossipError
-from gossiper.core.application_states import ABSENT_MEMBERS_KEY
+from gossiper import AsyncGossiper, GossipError
+from gossiper.core.application_states import ABSENT_MEMBERS_KEY, ApplicationState
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.limits import (

@@ -62,7 +62,9 @@ class Environment:
     def create_gossiper(self, config: GossipConfig, replicas: ReplicaService) -> AsyncGossiper:
         """Create, but do not start, a gossiper whose listener also serves the replica service."""
         # The gossiper can share the node's event loop: every client request involves peers, and the loop rarely blocks.
-        return AsyncGossiper(config, services=[replicas.register], own_thread=False)
+        gossiper = AsyncGossiper(config, own_thread=False)
+        gossiper.add_service(replicas.register)
+        return gossiper
 
     def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
         """Create the transport for calls to the ``ReplicaService`` of other nodes."""

@@ -14,8 +14,8 @@ from typing import Final
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.repair.membership import ReplicatedRange
-from gossiper import ApplicationState, AsyncGossiper, EndpointView
-from gossiper.core.application_states import GONE_STATUSES
+from gossiper import AsyncGossiper, EndpointView
+from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper_tools.kvstore.config import ROWS_COMPLETE_UNTIL_KEY
 from gossiper_tools.kvstore.coordinator import Placement
 from gossiper_tools.kvstore.replica_list import ReplicaEntry, ReplicaList

@@ -24,7 +24,6 @@ from antientropy.errors import AntiEntropyError, ClusterError, StoreClosedError,
 from antientropy.repair.service import RepairService
 from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
 from gossiper import (
-    ApplicationState,
     AsyncGossiper,
     DeliveryError,
     EndpointAlive,
@@ -35,6 +34,7 @@ from gossiper import (
     RemovalTarget,
     Status,
 )
+from gossiper.core.application_states import ApplicationState
 from gossiper.core.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.announcer import Announcer

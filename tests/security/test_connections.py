@@ -26,9 +26,9 @@ import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
 from antientropy.repair.rpc.transport import METHODS, CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
-from gossiper import AsyncGossiper, GossipConfig, TransportError
+from gossiper import AsyncGossiper, GossipConfig
 from gossiper.core.messages import Heartbeat, Sender, WatchRequest
-from gossiper.errors import CONNECTION_REFUSED
+from gossiper.errors import CONNECTION_REFUSED, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient

@@ -12,7 +12,8 @@ from typing import Any, Final, Protocol
 
 from antientropy.errors import AntiEntropyError
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError, RemovalTarget
-from gossiper.testing import MemoryTransport, VirtualClock
+from gossiper.testing import VirtualClock
+from gossiper.transport.memory import MemoryTransport
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.tls.ca import issue_certificate
 from peerkit.tls.credentials import Tls

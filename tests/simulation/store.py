@@ -29,7 +29,7 @@ from antientropy.stores.lmdb import LmdbRowStore
 from antientropy.stores.memory import MemoryRowStore
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.testing import MemoryTransport
+from gossiper.transport.memory import MemoryTransport
 from gossiper_tools.kvstore.bootstrap import CHECKPOINT_KEY, NO_OWNER
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.environment import Environment, ServiceRegistrar, StopCallback

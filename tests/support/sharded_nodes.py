@@ -12,7 +12,8 @@ from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, Sh
 from antientropy.core.placement import partition_of
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.testing import MemoryNetwork, MemoryTransport, VirtualClock, run
+from gossiper.testing import MemoryNetwork, VirtualClock, run
+from gossiper.transport.memory import MemoryTransport
 
 P = ParamSpec("P")
 #: Keys in twelve partitions. The other partitions are empty, so that they need no sessions.

@@ -71,10 +71,15 @@ def wait_until_all_alive(*members: AsyncGossiper | Gossiper) -> None:
     )
 
 
+def make_member_with(register: Callable[[grpc.aio.Server], None], *seeds: str) -> AsyncGossiper:
+    member = AsyncGossiper(make_config(*seeds))
+    member.add_service(register)
+    return member
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("services", [(), (lambda _server: None,)], ids=["alone", "with services"])
-async def test_member_with_a_blocked_event_loop_is_up_but_not_serving(observer: Gossiper, services: Any) -> None:
-    async with AsyncGossiper(make_config(observer.endpoint), services=services) as node:
+async def test_member_with_a_blocked_event_loop_is_up_but_not_serving(observer: Gossiper) -> None:
+    async with make_member_with(lambda _server: None, observer.endpoint) as node:
         wait_until_all_alive(observer, node)
         events = observer.events()
         # Block this event loop, like a handler that calls time.sleep or runs a long computation.
@@ -271,7 +276,7 @@ async def test_services_run_in_the_application_event_loop() -> None:
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
-    async with AsyncGossiper(make_config(), services=[register]) as node, open_channel(node.endpoint) as channel:
+    async with make_member_with(register) as node, open_channel(node.endpoint) as channel:
         call: Any = channel.unary_unary("/shop.Shop/One")
         assert await call(b"a", timeout=30) == b"aa"
         with pytest.raises(grpc.aio.AioRpcError, match="item not found"):
@@ -293,7 +298,7 @@ async def test_message_rejected_by_the_application_is_freed_immediately() -> Non
 
     data = b"\xff" * 1_234_567
     async with (
-        AsyncGossiper(make_config(), services=[register]) as node,
+        make_member_with(register) as node,
         grpc.aio.insecure_channel(node.endpoint) as channel,
     ):
         call: Any = channel.unary_unary("/shop.Shop/Refuse")
@@ -345,7 +350,7 @@ async def test_application_can_safely_use_a_cancelled_call() -> None:
             reply.cancel()
         call_cancelled.set()
 
-    async with AsyncGossiper(make_config(), services=[register]) as node:
+    async with make_member_with(register) as node:
         await asyncio.to_thread(start_and_cancel_call)
         async with asyncio.timeout(30):
             await done.wait()

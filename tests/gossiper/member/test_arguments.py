@@ -198,7 +198,7 @@ def test_invalid_setting_is_rejected_before_the_start(setting: str, value: objec
         Gossiper(**settings)
 
 
-@pytest.mark.parametrize("name", ["config", "services", "own_thread", "transport", "clock", "metrics", "seed"])
+@pytest.mark.parametrize("name", ["config", "own_thread", "transport", "clock", "metrics", "seed"])
 @pytest.mark.parametrize("member_class", [Gossiper, AsyncGossiper])
 def test_constructor_argument_of_wrong_type_is_named(member_class: Callable[..., object], name: str) -> None:
     with pytest.raises(TypeError, match=f"^{name}"):

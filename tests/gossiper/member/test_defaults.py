@@ -79,7 +79,7 @@ async def test_clusters_share_their_ports_with_each_other_and_with_foreign_servi
         nodes = [AsyncGossiper(text, interval_seconds=0.1) for text in (name, other_name) * 2]
         await asyncio.gather(*map(stack.enter_async_context, nodes))
         for node in nodes:
-            expected = {other.endpoint for other in nodes if other.cluster_name == node.cluster_name}
+            expected = {other.endpoint for other in nodes if other.config.cluster_name == node.config.cluster_name}
             while set(list_endpoints(node.members(alive=True))) != expected:
                 await asyncio.sleep(0.05)
 

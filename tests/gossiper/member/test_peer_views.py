@@ -10,7 +10,8 @@ import pytest
 from certificates import Authority
 from members import Members, cluster_of
 
-from gossiper import AsyncGossiper, GossipConfig, Liveness
+from gossiper import AsyncGossiper, GossipConfig
+from gossiper.core.messages import Liveness
 from gossiper.member import peer_views, runner
 from gossiper.testing import Crossing
 

@@ -15,7 +15,7 @@ from gossiper import AsyncGossiper, DeliveryError, GossipConfig, Gossiper, UserE
 from gossiper.core.application_states import format_health
 from gossiper.limits import HEALTH_REASON_BYTES_MAX
 
-ENDINGS = pytest.mark.parametrize("ending", ["stop", "leave", "drain", "disable_gossip"])
+ENDINGS = pytest.mark.parametrize("ending", ["stop", "leave", "disable_gossip"])
 SCRIPT = "10.0.1.1:7000"
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from members import Members, cluster_of
 
-from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError, PeerProtocolError, TransportError
+from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError
 from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
@@ -23,11 +23,13 @@ from gossiper.core.messages import (
     VersionedValue,
 )
 from gossiper.core.versions import version_of
+from gossiper.errors import PeerProtocolError, TransportError
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.persistence import MemberFiles
-from gossiper.testing import MemoryTransport, VirtualClock
+from gossiper.testing import VirtualClock
 from gossiper.testing.virtual_loop import START_WALL_SECONDS
 from gossiper.transport.base import Handler
+from gossiper.transport.memory import MemoryTransport
 
 LOCAL_ENDPOINT = "10.0.0.1:7000"
 

@@ -80,20 +80,21 @@ async def test_health_changes_propagate_to_peers(cluster: Members) -> None:
     await cluster.wait_until(lambda: health() == (False, "NORMAL"), timeout_seconds=1)
     c.set_health(serving=True)
     await cluster.wait_until(lambda: health() == (True, "NORMAL"), timeout_seconds=1)
-    await c.drain()
+    c.set_health(serving=False, reason="draining")
+    await c.disable_gossip()
     await cluster.wait_until(lambda: health() == (False, "shutdown"), timeout_seconds=1)
 
 
 # -- publishing during shutdown ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("end", "outcomes"), [("stop", {int}), ("kill", {int, NotRunningError}), ("drain", {int})])
+@pytest.mark.parametrize(("end", "outcomes"), [("stop", {int}), ("kill", {int, NotRunningError}), ("disable", {int})])
 @cluster_of(2)
 async def test_pending_publishes_finish_when_member_stops(cluster: Members, end: str, outcomes: set[type]) -> None:
     member = cluster.nodes[1]
     calls = publish_concurrently(member)
     await asyncio.sleep(0)
-    await {"stop": cluster.stop, "kill": cluster.kill, "drain": type(member).drain}[end](member)
+    await {"stop": cluster.stop, "kill": cluster.kill, "disable": type(member).disable_gossip}[end](member)
     async with asyncio.timeout(10):
         assert get_types(await asyncio.gather(*calls, return_exceptions=True)) == outcomes
 

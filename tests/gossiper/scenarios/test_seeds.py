@@ -15,8 +15,8 @@ from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, GossipConfig, JoinError
 from gossiper.core.messages import Reply, Request
-from gossiper.testing import MemoryTransport, VirtualClock
-from gossiper.transport.memory import SERVICE
+from gossiper.testing import VirtualClock
+from gossiper.transport.memory import SERVICE, MemoryTransport
 from peerkit.rpc.fake_network import MemoryNetwork
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(1, 5))

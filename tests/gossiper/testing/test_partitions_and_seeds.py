@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from gossiper import Gossiper, LifecycleError, Tenure
-from gossiper.testing import BlockingCluster, MemoryCluster, VirtualRunner, run
+from gossiper.testing import BlockingCluster, MemoryCluster, run
+from gossiper.testing.virtual_loop import VirtualRunner
 
 
 class Driver:

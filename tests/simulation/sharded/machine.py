@@ -20,7 +20,7 @@ from antientropy.errors import StoreClosedError
 from antientropy.testing import transport as repair_transport
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.testing import MemoryTransport
+from gossiper.transport.memory import MemoryTransport
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import Process

@@ -190,9 +190,9 @@ async def test_largest_rows_pass_the_listener_of_a_gossiper() -> None:
     async with AsyncExitStack() as stack:
         for endpoint, store in zip(ring.endpoints, stores, strict=True):
             service = RepairService({"kv": store}, RingMembership(endpoint, ring), config)
-            await stack.enter_async_context(
-                AsyncGossiper("rows", listen=endpoint, seeds=(endpoint,), services=[service.register])
-            )
+            gossiper = AsyncGossiper("rows", listen=endpoint, seeds=(endpoint,))
+            gossiper.add_service(service.register)
+            await stack.enter_async_context(gossiper)
             await stack.enter_async_context(service)
         updates = await run_repair(Node(endpoint, store, service, config))
     assert updates[-1].state is RepairState.COMPLETED
