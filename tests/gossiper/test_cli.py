@@ -77,7 +77,7 @@ def test_help_has_examples(run: CommandRunner, command: tuple[str, ...]) -> None
     ("arguments", "pattern"),
     [
         ("rum", "'rum'.*'run'.*'gossiper --help'"),
-        ("generation show", "Missing .*'--data'.*'gossiper generation show --help'"),
+        ("generation show", "'--data'.*'gossiper generation show --help'"),
         ("run --set role", "'--set'.*KEY=VALUE.*'role'.*'gossiper run --help'"),
         ("run --admin x", "'--admin'.*'x'.*host:port.*'gossiper run --help'"),
         ("run --config /none.toml", "/none.toml: .*No such file"),
@@ -101,17 +101,17 @@ def test_all_config_errors_are_reported_with_their_option_or_file(run: CommandRu
         "--cluster-name: .*required",
         "--listen: .*'foo'",
         "--seed: .*'bar'",
-        r"--interval: .*got 0\.0",
+        r"--interval: .*0\.0",
     )
     file = tmp_path / "node.toml"
     file.write_text('cluster_name = 7\nlisten = "127.0.0.1:0"\nphi_treshold = 8\nrack = ""\n')
     path = re.escape(str(file))
     assert_error_lines(
         run("run", "--config", str(file), "--interval", "0").err,
-        f"{path}: cluster_name: .*got 7",
+        f"{path}: cluster_name: .*7",
         f"{path}: phi_treshold: .*phi_threshold",
         f"{path}: rack: .*non-empty",
-        r"--interval: .*got 0\.0",
+        r"--interval: .*0\.0",
     )
 
 

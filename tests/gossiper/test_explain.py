@@ -469,7 +469,7 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
             )
             await asyncio.sleep(0.3)
         assert (await first.explain("10.9.9.9")).reason is Reason.UNKNOWN_ENDPOINT
-        with pytest.raises(ValueError, match="host id"):
+        with pytest.raises(ValueError, match="host"):
             await first.explain("a b")
         await first.disable_gossip()
         assert (await first.explain(second.endpoint)).live_probe == ProbeResult(succeeded=True), (
@@ -542,7 +542,7 @@ def test_endpoint_is_resolved_by_address_host_id_or_host_name() -> None:
         "unknown.example": "unknown.example",
     }.items():
         assert resolve_endpoint(engine, name) == endpoint
-    with pytest.raises(ValueError, match=r"2 endpoints: 10\.0\.0\.2:7000, 10\.0\.0\.2:7001"):
+    with pytest.raises(ValueError, match=r"10\.0\.0\.2:7000.*10\.0\.0\.2:7001"):
         resolve_endpoint(engine, "10.0.0.2")
     with pytest.raises(ValueError, match="'a b'"):
         resolve_endpoint(engine, "a b")

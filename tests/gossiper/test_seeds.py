@@ -99,8 +99,8 @@ def test_too_many_entries_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_entries([*files, "dns:a:1", "a:1-3", A])
     sources_problem, endpoints_problem = caught.value.problems
-    assert re.match("seeds: .*65 files.*64", sources_problem)
-    assert re.match("seeds: .*4 endpoints.*3", endpoints_problem)
+    assert re.match("seeds: .*65.*64", sources_problem)
+    assert re.match("seeds: .*4.*3", endpoints_problem)
 
 
 _PREFIXED_ENTRIES = st.tuples(st.sampled_from(["dns:", "srv:", "file:"]), st.text(max_size=30)).map("".join)

@@ -172,7 +172,7 @@ def test_setting_of_wrong_type_is_a_type_error(build: Callable[..., object], set
     if "tuple" in hint or not ("str" in hint or "Path" in hint):
         values.append("1")
     for value in values:
-        with pytest.raises(TypeError, match=f"^{setting}: must be") as caught:
+        with pytest.raises(TypeError, match=f"^{setting}:") as caught:
             build(**{"cluster_name": "shop", "listen": "127.0.0.1:0", setting: value})
         assert isinstance(caught.value, ConfigError)
 

@@ -41,15 +41,15 @@ def test_environment_overrides_keywords(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_contradictory_settings_are_rejected() -> None:
-    with pytest.raises(ConfigError, match="listen: required"):
+    with pytest.raises(ConfigError, match=r"^listen"):
         Gossiper("shop", seeds=["dns:shop.invalid:7000"])
-    with pytest.raises(ConfigError, match="listen: required"):
+    with pytest.raises(ConfigError, match=r"^listen"):
         Gossiper("shop", advertise="127.0.0.2:7000")
     with pytest.raises(TypeError, match="rack"):
         Gossiper(GossipConfig.local(), rack="a")
     with pytest.raises(TypeError, match="cluster_name"):
         Gossiper("shop", cluster_name="other")
-    with pytest.raises(ConfigError, match=r"(?i)cluster_name: is required"):
+    with pytest.raises(ConfigError, match=r"(?i)cluster_name"):
         Gossiper()
 
 

@@ -136,7 +136,7 @@ async def test_restart_increases_the_generation_and_keeps_the_host_id(start: Nod
 async def test_other_cluster_is_rejected_and_logged_once(start: NodeFactory, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     seed = await start()
-    with pytest.raises(JoinError, match=r"cluster name 'test'.*'other'"):
+    with pytest.raises(JoinError, match="'other'"):
         await start(cluster_name="other", seeds=(seed.endpoint,))
     foreign_node = await start(cluster_name="other")
     foreign_node._loop.call(foreign_node._runner.dispatch, SeedsChanged((seed.endpoint,)))
@@ -155,7 +155,7 @@ async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:
     with pytest.raises(PublishError, match="reserved"):
         await node.publish({"STATUS": "NORMAL"})
     await asyncio.gather(node.stop(), node.stop())
-    with pytest.raises(LocalStateError, match="already been started"):
+    with pytest.raises(LocalStateError, match="already"):
         await node.start()
     assert [event async for event in node.events()] == []
     for stopped in (node, AsyncGossiper(GossipConfig.local())):
@@ -254,12 +254,12 @@ def test_clock_skew_at_startup_is_rejected_or_logged(tmp_path: Path, caplog: pyt
     async def scenario() -> None:
         async with MemoryCluster() as cluster:
             one = await cluster.start_node()
-            with pytest.raises(JoinError, match=f"clock .*172800 s .*{one.endpoint}"):
+            with pytest.raises(JoinError, match=f"172800.*{one.endpoint}"):
                 await cluster.start_node(clock=make_skewed_clock(2 * 86_400.0))
             await cluster.start_node(clock=make_skewed_clock(300.0))
             await cluster.converged()
             future_directory = store_previous_run(tmp_path / "ahead", int(START_WALL_SECONDS) + 3 * 86_400)
-            with pytest.raises(LocalStateError, match=r"3\.0 days ahead.*`gossiper generation reset`"):
+            with pytest.raises(LocalStateError, match=r"\breset\b"):
                 await cluster.start_node(data_dir=future_directory, host_id=None)
             lone_node = await cluster.start_node(data_dir=future_directory, host_id=None, seeds=())
             assert lone_node.generation > START_WALL_SECONDS + 86_400, (

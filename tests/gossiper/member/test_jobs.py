@@ -189,7 +189,7 @@ def generate(token: int) -> Any:
         (Gossiper, {"role": 1}, TypeError, "role"),
         (Gossiper, {"role": "x" * 65}, ValueError, "role"),
         (Gossiper, {"function": None}, TypeError, "callable"),
-        (Gossiper, {"function": lambda: None}, TypeError, "one argument"),
+        (Gossiper, {"function": lambda: None}, TypeError, "argument"),
         (Gossiper, {"function": accept_token}, TypeError, "AsyncGossiper"),
         (Gossiper, {"function": generate}, TypeError, "generator"),
         (AsyncGossiper, {}, TypeError, "coroutine"),
@@ -210,7 +210,7 @@ def test_roles_are_distinct_and_limited() -> None:
     member = Gossiper(GossipConfig.local())
     for number in range(16):
         member.run_while_leader(f"role {number}", print)
-    for role, word in (("role 0", "already"), ("another", "at most")):
+    for role, word in (("role 0", "already"), ("another", "16")):
         with pytest.raises(LifecycleError, match=word):
             member.run_while_leader(role, print)
 

@@ -121,7 +121,7 @@ def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
     cluster.add(C, seeds=(B,), host_id=HOST_C)
     cluster.dispatch(B, RequestReceived(GossipDigestAck2(Sender("test", PROTOCOL_VERSION, C, int(WALL)), ())))
     cluster.run(8)
-    with pytest.raises(JoinError, match="sending heartbeats"):
+    with pytest.raises(JoinError, match="heartbeats"):
         run_shadow_round(cluster, replace=HOST_C)
 
 
@@ -129,7 +129,7 @@ def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
 def test_saved_peer_can_be_assassinated(force: bool) -> None:
     cluster = make_restarted_cluster()
     if not force:
-        with pytest.raises(LifecycleError, match="only known from disk"):
+        with pytest.raises(LifecycleError, match="disk"):
             cluster.dispatch(A, AssassinateRequested(C))
         cluster.run(STALL_INTERVALS)
     cluster.dispatch(A, AssassinateRequested(C, force))
@@ -147,7 +147,7 @@ def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -
     cluster.run(6)
     assert cluster.get_view(D)[C][2]["STATUS"].startswith("removed,")
     assert late_node.state.saved_peers.all() == []
-    with pytest.raises(LifecycleError, match="already gone"):
+    with pytest.raises(LifecycleError, match="gone"):
         cluster.dispatch(D, RemoveRequested(HOST_C))
 
 

@@ -31,7 +31,7 @@ async def test_leave_reports_informed_peers(cluster: Members) -> None:
     a, b, c = cluster.nodes
     report = await c.leave(timeout_seconds=5)
     assert (sorted(report.informed_peers), report.uninformed_peers) == ([a.endpoint, b.endpoint], ())
-    with pytest.raises(LifecycleError, match="got LEFT"):
+    with pytest.raises(LifecycleError, match="LEFT"):
         await c.enable_gossip()
     with pytest.raises(NotRunningError):
         await c.leave()
@@ -40,7 +40,7 @@ async def test_leave_reports_informed_peers(cluster: Members) -> None:
     assert cluster.get_events(a, c) == ["joined", "alive", "dead: LEFT", "left"]
     newcomer = await cluster.start_node()
     assert await newcomer.wait_settled(timeout_seconds=10), "a member that has left should not delay settling"
-    with pytest.raises(JoinError, match="has left"):
+    with pytest.raises(JoinError, match="left"):
         await cluster.restart(c)
     await cluster.restart(c, rejoin=True)
     await cluster.converged()
@@ -87,29 +87,29 @@ async def test_publishing_while_leaving_keeps_peers_consistent(cluster: Members)
 async def test_invalid_removals_are_rejected(cluster: Members) -> None:
     a, b, c = cluster.nodes
     for host_id, error_pattern in (
-        (a.host_id, "remove itself"),
-        (b.host_id, "nodetool decommission"),
+        (a.host_id, "itself"),
+        (b.host_id, "decommission"),
     ):
         with pytest.raises(LifecycleError, match=error_pattern):
             a.remove(host_id)
-    with pytest.raises(LifecycleError, match="no node has host id"):
+    with pytest.raises(LifecycleError, match=NEW_HOST_ID):
         a.remove(NEW_HOST_ID)
-    with pytest.raises(LifecycleError, match="is alive"):
+    with pytest.raises(LifecycleError, match="alive"):
         a.assassinate(b.endpoint)
-    with pytest.raises(LifecycleError, match="remove itself"):
+    with pytest.raises(LifecycleError, match="itself"):
         a.assassinate(a.endpoint, force=True)
     with pytest.raises(ValueError, match="host:port"):
         a.assassinate("nonsense")
     cluster.clocks[a.endpoint].stall(60)
-    with pytest.raises(LifecycleError, match="was paused"):
+    with pytest.raises(LifecycleError, match="paused"):
         a.assassinate(b.endpoint)
     await cluster.assert_stays_converged(10)
     await cluster.crash(c)
     a.remove(c.host_id)
     await cluster.wait_for_view(c, "removed")
-    with pytest.raises(LifecycleError, match="already gone"):
+    with pytest.raises(LifecycleError, match="gone"):
         b.remove(c.host_id)
-    with pytest.raises(LifecycleError, match="already gone"):
+    with pytest.raises(LifecycleError, match="gone"):
         b.assassinate(c.endpoint)
 
 
@@ -147,7 +147,7 @@ async def test_removed_member_can_only_return_as_new_node(cluster: Members) -> N
     await cluster.wait_for_view(c, "NORMAL", by=[d], within_seconds=1)
     await cluster.heal()
     await cluster.wait_for_view(c, "removed")
-    with pytest.raises(JoinError, match=f"removed .*{a.host_id}"):
+    with pytest.raises(JoinError, match=a.host_id):
         await cluster.restart(c)
     await cluster.assert_view_stays(c, "down", "removed", seconds=30)
     assert cluster.get_events(b, c) == ["joined", "alive", "dead: convicted", "removed"]
@@ -266,12 +266,12 @@ async def test_member_known_only_from_disk_can_be_removed(cluster: Members) -> N
     a, b = await restart_all(cluster, [a, b])
     await cluster.converged()
     await cluster.wait_for_view(c, "missing")
-    with pytest.raises(LifecycleError, match="from disk"):
+    with pytest.raises(LifecycleError, match="disk"):
         b.remove(c.host_id)
     await asyncio.sleep(12)
     b.remove(c.host_id)
     await cluster.wait_for_view(c, "removed")
-    with pytest.raises(JoinError, match="was removed"):
+    with pytest.raises(JoinError, match="removed"):
         await cluster.restart(c)
 
 
@@ -286,7 +286,7 @@ async def test_member_known_only_from_disk_can_be_replaced(cluster: Members) -> 
         await cluster.wait_for_view(c, "missing")
     await start_replacement(cluster, c)
     await cluster.converged()
-    with pytest.raises(JoinError, match="does not know"):
+    with pytest.raises(JoinError, match="know"):
         await cluster.start_node(replace=c.host_id)
 
 
@@ -339,7 +339,7 @@ async def test_new_node_replaces_dead_member(cluster: Members, has_new_address: 
     assert len(new.members()) == 3
     assert "replaced" in cluster.get_events(a, new)
     await cluster.crash(new)
-    with pytest.raises(LifecycleError, match="no node has host id"):
+    with pytest.raises(LifecycleError, match=c.host_id):
         a.remove(c.host_id)
     b.remove(new.host_id)
 

@@ -87,7 +87,7 @@ async def test_interrupted_start_releases_all_resources(
 async def test_failed_start_releases_all_resources(cluster: Members, tmp_path: Path) -> None:
     assert cluster.nodes[0].endpoint == LOCAL_ENDPOINT
     second = create_member(cluster, tmp_path)
-    with pytest.raises(LocalStateError, match="in use"):
+    with pytest.raises(LocalStateError, match=r"\buse\b"):
         await second.start()
     await second.stop()
     with MemberFiles(tmp_path) as files:

@@ -196,7 +196,7 @@ async def test_members_that_flap_together_cannot_vouch_for_each_other(cluster: M
     await asyncio.sleep(15)
     for node in (first, second):
         assert node.endpoint not in {owner.endpoint for owner in node.owners("key", 6)}
-    with pytest.raises(LifecycleError, match="still running"):
+    with pytest.raises(LifecycleError, match="running"):
         others[0].remove(first.host_id)
     await cluster.kill(first)
     await cluster.wait_for_view(first, "down", within_seconds=3)

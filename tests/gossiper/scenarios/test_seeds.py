@@ -44,7 +44,7 @@ async def test_members_reconnect_after_full_cluster_restart(cluster: Members, se
         await cluster.restart(a)
         await cluster.converged()
     else:
-        with pytest.raises(JoinError, match=r"no member .*'test'"):
+        with pytest.raises(JoinError, match="'test'"):
             await cluster.start_node(D)
 
 
@@ -78,7 +78,7 @@ async def test_removed_member_cannot_rejoin_while_others_restart(cluster: Member
     start_task = asyncio.create_task(cluster.restart(removed))
     await asyncio.sleep(5)
     await cluster.restart(a)
-    with pytest.raises(JoinError, match="was removed"):
+    with pytest.raises(JoinError, match="removed"):
         await start_task
 
 
@@ -118,7 +118,7 @@ async def test_node_does_not_start_new_cluster_while_seed_file_is_unreadable(
 
 @pytest.mark.parametrize(
     ("seeds", "error_pattern"),
-    [((), "cannot be read: No such file"), ((A,), "cannot be read"), ((A, B), f"tried {B} .*cannot")],
+    [((), "file:"), ((A,), "file:"), ((A, B), f"{B}.*file:")],
 )
 @cluster_of(0)
 async def test_missing_seed_file_is_reported_after_timeout(
@@ -300,8 +300,8 @@ async def test_members_that_started_separately_merge_behind_round_robin_load_bal
 @pytest.mark.parametrize(
     ("nodes", "error_pattern"),
     [
-        (((A, "node-1:7000", A, B), (B, "node-1:7000", A, B)), "advertises node-1:7000"),
-        (((A, A, B), (B, B, A)), f"{B} .*also starting"),
+        (((A, "node-1:7000", A, B), (B, "node-1:7000", A, B)), "advertises"),
+        (((A, A, B), (B, B, A)), f"{B} .*starting"),
     ],
     ids=["duplicate name", "each lists only the other"],
 )

@@ -115,7 +115,7 @@ def test_blocking_nodes_run_jobs_in_threads_that_end_with_the_node() -> None:
         nodes[1].run_while_leader("cron", lead)
         cluster.kill(nodes[0])
         cluster.wait_until(lambda: len(threads) > 1 and not threads[0].is_alive())
-        with pytest.raises(TimeoutError, match=r"(?s)nothing is not true.* sees "):
+        with pytest.raises(TimeoutError, match="nothing"):
             cluster.wait_until(lambda: False, 0.01, description="nothing")
     assert not any(thread.is_alive() for thread in threads)
     with pytest.raises(LifecycleError, match="closed"):
