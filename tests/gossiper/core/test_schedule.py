@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
+from typing import Any
 
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
@@ -28,7 +29,7 @@ from gossiper.limits import HEALTH_SCORE_MAX
 FIRST_PEER = list_peers(1)[0]
 
 
-def make_idle_node(size: int = 12, **settings: object) -> EngineDriver:
+def make_idle_node(size: int = 12, **settings: Any) -> EngineDriver:
     node = EngineDriver(size, **settings)
     node.run(ACTIVE_ROUNDS + 0.5)
     return node

@@ -51,7 +51,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     file.write_text(
         'data_dir = "data"\nlisten_peers = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_admin = "a:99999"\n'
         'replication_factor = 0\nrepair_period_seconds = "soon"\nmap_bytes_max = 10\nclustr_name = 8\n'
-        'interval_seconds = 0.0001\nrepair_window = "22-6"\nscrub_period_seconds = 1\n[gossip]\nconvicton = "x"\n'
+        'interval_seconds = 0.0001\nrepair_window = "22-6"\nscrub_period_seconds = 1\n[gossip]\nmin_membrs = "x"\n'
     )
     errors = collect_errors(file, {"seeds": ["x"], "request_timeout_seconds": -1.0})
     for expected in (
@@ -66,7 +66,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
         "command line: seeds: ",
         f"{file}: repair_window: ",
         f"{file}: scrub_period_seconds: ",
-        f"{file}: gossip: convicton: ",
+        f"{file}: gossip: min_membrs: ",
     ):
         assert any(error.startswith(expected) for error in errors), (expected, errors)
     assert len(errors) == 12
