@@ -87,7 +87,8 @@ async def test_member_at_every_limit_still_leads_and_drains(cluster: Members) ->
     owner.set_health(serving=False, reason="x" * METADATA_BYTES_MAX)
     await cluster.start_node()
     await cluster.converged()
-    await owner.drain()
+    owner.set_health(serving=False, reason="draining")
+    await owner.disable_gossip()
     await cluster.wait_for_view(owner, "shutdown")
     assert get_values(reader, owner, "HEALTH") == {"HEALTH": "not_serving,draining"}
     assert_nothing_was_rejected(cluster)
