@@ -24,7 +24,7 @@ from antientropy.core.tombstones import Watermarks
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import Maintenance
 from antientropy.replica.watermarks import WatermarkStore
-from gossiper import AsyncGossiper, GossipConfig, LifecycleError
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError, __version__
 from gossiper.limits import METADATA_BYTES_MAX
 
 
@@ -413,7 +413,7 @@ async def test_node_announces_its_store_in_its_first_message(cluster: ShardedClu
 @in_cluster
 async def test_node_warns_if_the_application_leaves_no_room_for_its_keys(cluster: ShardedCluster) -> None:
     config = GossipConfig(cluster_name="test", listen=cluster.endpoint(1))
-    used_bytes = len(f"DC{config.datacenter}RACK{config.rack}RELEASE_VERSION{config.release}")
+    used_bytes = len(f"DC{config.datacenter}RACK{config.rack}RELEASE_VERSION{__version__}")
     used_bytes += len("antientropy.roster") + len("starting") + len("filler")
     with patch("antientropy.cluster.exchange.logger") as roster_log, patch("antientropy.cluster.sharded.logger") as log:
         await cluster.start(1, metadata={"filler": "x" * (METADATA_BYTES_MAX - used_bytes)})
