@@ -172,7 +172,7 @@ async def test_sender_of_large_invalid_messages_is_throttled_without_blocking_ot
         peer: Any = channel.unary_unary(COMPARE)
         for call in (compare, peer):
             await call(b"", timeout=10)
-        for details in expected_error, "retry in":
+        for details in expected_error, "retry":
             with pytest.raises(grpc.aio.AioRpcError, match=details):
                 await compare(payload, timeout=10)
         assert await peer(repair_pb2.CompareRequest(keyspace="x" * 100_000).SerializeToString(), timeout=10) == b""

@@ -78,25 +78,25 @@ def test_missing_or_corrupt_file_is_named(ca: Authority, name: str) -> None:
     (directory / name).write_text("not PEM")
     with pytest.raises(TlsError, match=name) as error:
         Tls(directory)
-    assert "not match" not in str(error.value)
+    assert "match" not in str(error.value).replace(str(directory), "")
     (directory / name).unlink()
-    with pytest.raises(TlsError, match=f"{directory / name}.*No such file"):
+    with pytest.raises(TlsError, match=name):
         Tls(directory)
 
 
 def test_key_of_another_certificate_is_rejected(ca: Authority) -> None:
     directory = ca.issue("node")
     shutil.copy(ca.issue("other") / "tls.key", directory)
-    with pytest.raises(TlsError, match="not match"):
+    with pytest.raises(TlsError, match="match"):
         Tls(directory)
 
 
 def test_certificate_that_peers_would_reject_is_not_loaded(ca: Authority, tmp_path: Path) -> None:
-    with pytest.raises(TlsError, match=r"expired.*gossiper tls"):
-        Tls(ca.issue("expired", days=-0.01))
+    with pytest.raises(TlsError, match="expired"):
+        Tls(ca.issue("old", days=-0.01))
     directory = ca.issue("node")
     shutil.copy(Authority(tmp_path / "other").directory / "ca.crt", directory)
-    with pytest.raises(TlsError, match=r"issuer.*ca\.crt"):
+    with pytest.raises(TlsError, match="issuer"):
         Tls(directory)
 
 

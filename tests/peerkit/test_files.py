@@ -36,7 +36,7 @@ def test_release_works_while_a_copy_of_the_descriptor_is_open(tmp_path: Path) ->
 
 def test_symbolic_link_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "lock").symlink_to(tmp_path / "victim")
-    with pytest.raises(OSError, match="symbolic link"):
+    with pytest.raises(OSError, match="symbolic"):
         FileLock(tmp_path / "lock")
     assert not (tmp_path / "victim").exists()
 

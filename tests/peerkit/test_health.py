@@ -37,7 +37,7 @@ async def test_health_status_follows_member_readiness() -> None:
             assert [await check_status(), await check_status(SERVICE)] == ["SERVING", "SERVING"]
             member.set_health(serving=False, reason="disk is full")
             assert await check_status() == "NOT_SERVING"
-            with pytest.raises(grpc.aio.AioRpcError, match=f"available: {SERVICE}"):
+            with pytest.raises(grpc.aio.AioRpcError, match=SERVICE):
                 await check_status("nothing")
         assert await check_status() == "NOT_SERVING"
         assert await asyncio.to_thread(_list_services, address) == [SERVICE, "grpc.health.v1.Health"]

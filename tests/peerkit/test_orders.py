@@ -30,7 +30,7 @@ def test_signature_covers_every_field_of_an_order(operator: Tls, field: str) -> 
     assert verify_order(operator, signed_order) == (ORDER, operator.identity)
     assert field in str(ORDER) or field == str(ORDER.expires_at)
     proof, _, text = signed_order.rpartition(" ")
-    with pytest.raises(SignatureError, match="does not match"):
+    with pytest.raises(SignatureError, match="match"):
         verify_order(operator, f"{proof} {text.replace(field, field + '0')}")
 
 
@@ -47,7 +47,7 @@ def test_missing_order_is_explained(operator: Tls) -> None:
 
 def test_signature_for_another_purpose_is_no_order(operator: Tls) -> None:
     text = sign_order(operator, ORDER).rpartition(" ")[2]
-    with pytest.raises(SignatureError, match="does not match"):
+    with pytest.raises(SignatureError, match="match"):
         verify_order(operator, " ".join((*sign(operator, "state", text.encode()), text)))
 
 

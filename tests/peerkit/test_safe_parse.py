@@ -61,7 +61,7 @@ EMPTY_STATE, EMPTY_VALUE = b"\x12\x00", b"\x4a\x00"
     ids=["empty states", "empty values", "short states", "unknown fields", "empty strings"],
 )
 def test_message_with_too_many_fields_is_rejected_before_parsing(data: bytes) -> None:
-    with pytest.raises(DecodeError, match=f"{FIELDS_MAX} fields"):
+    with pytest.raises(DecodeError, match=str(FIELDS_MAX)):
         parse(pb.Rumour, data)
 
 

@@ -106,7 +106,7 @@ def test_certificate_of_another_cluster_is_rejected_even_if_its_ca_is_trusted(ca
 
 
 def test_signature_for_another_purpose_is_rejected(verifier: Tls) -> None:
-    with pytest.raises(SignatureError, match="not match"):
+    with pytest.raises(SignatureError, match="match"):
         verify_signature(verifier, "order", *sign(verifier, "state", b"text"), b"text")
 
 

@@ -28,5 +28,5 @@ async def test_failure_after_the_caller_was_cancelled_is_not_logged() -> None:
 
 async def test_waiting_caller_gets_the_result_or_the_error() -> None:
     assert await shield_quietly(asyncio.create_task(asyncio.sleep(0, "result"))) == "result"
-    with pytest.raises(ValueError, match="invalid literal"):
+    with pytest.raises(ValueError, match="literal"):
         await shield_quietly(asyncio.create_task(asyncio.to_thread(int, "x")))

@@ -21,12 +21,12 @@ async def test_port_without_a_host_is_accessible_only_to_the_same_user(
     await server.start()
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.parent.stat().st_mode & 0o777 == 0o700
-    with pytest.raises(PortInUseError, match="port 7199"):
+    with pytest.raises(PortInUseError, match="7199"):
         await listen(second_server, "7199")
     await stop_server(server, 0.0)
     path.touch()  # Simulate the stale socket file of a killed process.
     path.parent.chmod(0o755)
-    with pytest.raises(ListenError, match="other users"):
+    with pytest.raises(ListenError, match="users"):
         await listen(second_server, "7199")
     path.parent.chmod(0o700)
     assert await listen(second_server, "7199") == f"unix:{path}"

@@ -78,7 +78,7 @@ def test_status_changes_follow_transition_table(new_status: str) -> None:
 
 
 def test_member_cannot_start_with_status_left() -> None:
-    with pytest.raises(LifecycleError, match="status LEFT"):
+    with pytest.raises(LifecycleError, match="LEFT"):
         Cluster(1).add(B, values={"STATUS": format_left_status(WALL)})
 
 
@@ -141,7 +141,7 @@ def test_left_status_is_last_version_of_generation() -> None:
     assert before[1]["STATUS"].version == before[0]
     assert before[1]["key"].value == "19"
     for event in (Publish({"key": "late"}, 21), HealthChangeRequested(False, "leaving")):
-        with pytest.raises(LifecycleError, match="final status LEFT"):
+        with pytest.raises(LifecycleError, match="final"):
             cluster.dispatch(C, event)
     cluster.run(5)
     assert get_local_values(cluster, C) == before

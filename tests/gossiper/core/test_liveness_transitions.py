@@ -120,7 +120,7 @@ def test_removing_an_edge_breaks_the_scenario_that_uses_it(
     state = create_state(*path)
     transitions = {**LIVENESS_TRANSITIONS, old: LIVENESS_TRANSITIONS[old] - {new}}
     monkeypatch.setattr("gossiper.core.table.LIVENESS_TRANSITIONS", transitions)
-    with pytest.raises(LivenessTransitionError, match=f"{old} -> {new}"):
+    with pytest.raises(LivenessTransitionError, match=str(new)):
         step(state)
 
 

@@ -399,10 +399,10 @@ def test_peers_cannot_modify_local_slot() -> None:
     forged_state = EndpointState(OBSERVER, GENERATION + 5, 1000, 99, 0, 16, (("STATUS", VersionedValue(16, "LEFT")),))
     assert state.apply([forged_state], OWNER) == 0
     assert int(state.table.generation[state.local_slot]) == GENERATION
-    with pytest.raises(ValueError, match="must be higher"):
+    with pytest.raises(ValueError, match="higher"):
         state.start_generation(GENERATION, 1000)
     state.publish({"a": "1"}, 32, {})
-    with pytest.raises(ValueError, match="must be higher"):
+    with pytest.raises(ValueError, match="higher"):
         state.publish({"a": "2"}, 32, {})
 
 

@@ -663,7 +663,7 @@ def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
     node.add_member(B, HOST_ID="aBc")
     node.state.restore_peers({}, [SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))])
     assert [node.state.expand_host_id(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
-    with pytest.raises(ValueError, match="host id"):
+    with pytest.raises(ValueError, match="ambiguous"):
         node.state.expand_host_id("a")
     node.apply(B, generation=GENERATION + 2)
     assert node.state.expand_host_id("a") == "ab"

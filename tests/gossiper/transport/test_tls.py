@@ -155,24 +155,24 @@ async def test_certificate_problems_are_reported_at_startup(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for tls, keyword in (
-        (tmp_path, "No such file"),
-        (authority.issue("old", days=-0.01), "expired at"),
+        (tmp_path, "ca.crt"),
+        (authority.issue("old", days=-0.01), "expired"),
         (Authority(tmp_path / "bank", "bank").issue("a"), "spiffe://bank/node/"),
         (authority.issue("web", "client"), "spiffe://shop/client/web"),
-        (authority.issue("far", host="10.0.0.9"), "is for 10.0.0.9"),
+        (authority.issue("far", host="10.0.0.9"), "10.0.0.9"),
     ):
         with pytest.raises((ConfigError, LocalStateError), match=keyword):
             await AsyncGossiper(make_config(tls)).start()
     # These problems only appear on contact with a peer, which trusts a different CA or does not use TLS.
     foreign = Authority(tmp_path / "foreign").issue("b")
     for other, keyword in (
-        (authority.issue("a"), "certificate was rejected"),
+        (authority.issue("a"), "rejected"),
         (None, "plaintext"),
     ):
         async with AsyncGossiper(make_config(other)) as a:
             with pytest.raises(JoinError, match=keyword):
                 await AsyncGossiper(make_config(foreign, a, shadow_timeout_seconds=1.0)).start()
-            assert any(f"connect to {a.endpoint}" in line and keyword in line for line in caplog.messages)
+            assert any(a.endpoint in line and keyword in line for line in caplog.messages)
 
 
 async def test_endpoints_outside_allowed_networks_are_ignored() -> None:

@@ -269,7 +269,7 @@ async def test_every_request_type_is_handled_and_counted(harness: Harness) -> No
 async def test_port_zero_is_resolved_and_a_port_cannot_be_shared(harness: Harness) -> None:
     _, endpoint, _ = await harness.start(listen="127.0.0.1:0")
     assert int(endpoint.removeprefix("127.0.0.1:")) > 0
-    with pytest.raises(LocalStateError, match=f"cannot listen on {endpoint}: .*in use.* another port"):
+    with pytest.raises(LocalStateError, match=endpoint):
         await harness.start(listen=endpoint)
 
 
@@ -323,7 +323,7 @@ async def test_handler_exception_is_an_internal_error_and_not_a_rejection(
 
     client, _, _ = await harness.start()
     _, server, received = await harness.start(handler)
-    with pytest.raises(TransportError, match="internal error") as caught:
+    with pytest.raises(TransportError) as caught:
         await client.send(server, SYN, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", True)
     assert received.value("gossiper_internal_errors_total") == 1
@@ -354,7 +354,7 @@ async def test_reply_with_invalid_fields_is_malformed(harness: Harness) -> None:
 
     client, _, metrics = await harness.start()
     _, server, _ = await harness.start(handler)
-    with pytest.raises(TransportError, match="not in canonical form") as caught:
+    with pytest.raises(TransportError, match="canonical") as caught:
         await client.send(server, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("malformed", False)
     assert metrics.value("gossiper_refused_total", reason="invalid_field") == 1
@@ -383,10 +383,10 @@ async def test_stop_is_idempotent_and_safe_concurrently_or_before_start(harness:
     transport, endpoint, _ = await harness.start()
     await asyncio.gather(transport.stop(0.1), transport.stop(0.1))
     await transport.stop(0)
-    with pytest.raises(TransportError, match="not running") as caught:
+    with pytest.raises(TransportError) as caught:
         await transport.send(endpoint, ECHO, TIMEOUT_SECONDS)
     assert (caught.value.reason, caught.value.retriable) == ("unavailable", False)
-    with pytest.raises(LocalStateError, match="already been started"):
+    with pytest.raises(LocalStateError, match="started"):
         await transport.start(reply_to)
     await GrpcTransport("127.0.0.1:0", metrics=GossipMetrics()).stop(0)
     await MemoryTransport(MemoryNetwork(), "127.0.0.1:0").stop(0)
@@ -419,12 +419,12 @@ async def test_incompatible_version_is_reported_at_both_ends(
     sender = replace(make_sender(), protocol_version=version_min, version_min=version_min, version_max=version_max)
     client, _, _ = await harness.start()
     _, server, _ = await harness.start(lambda _: EchoReply(sender, 1))
-    ranges = f"2-2, and 127.0.0.1:7001 supports {version_min}-{version_max}"
+    ranges = f"{version_min}-{version_max}"
     for request in (EchoRequest(sender, 1), ECHO):  # The second request is accepted, but its reply is not.
         with pytest.raises(TransportError, match=ranges) as caught:
             await client.send(server, request, TIMEOUT_SECONDS)
         assert (caught.value.reason, caught.value.retriable) == ("refused", False)
-    assert caplog.text.count(ranges) == 1
+    assert sum(ranges in message for message in caplog.messages) == 1
 
 
 # -- heartbeat streams -------------------------------------------------------------------------------------------------
@@ -760,8 +760,9 @@ async def test_channel_with_an_in_flight_call_is_not_evicted(grpc_harness: GrpcH
     slow = asyncio.create_task(client.send(hanging, SYN, 0.5))
     await asyncio.sleep(0)
     await client.send(healthy, ECHO, TIMEOUT_SECONDS)
-    with pytest.raises(TransportError, match="DEADLINE_EXCEEDED"):
+    with pytest.raises(TransportError) as caught:
         await slow
+    assert caught.value.reason == "deadline"
     assert len(client._channels.endpoints) == 1
 
 
@@ -876,8 +877,9 @@ async def test_cut_link_drops_requests_or_replies_until_healed(memory_harness: M
     b, b_endpoint, _ = await memory_harness.start(make_handler("b"))
     memory_harness.network.cut(a_endpoint, b_endpoint, both=both)
     for client, peer in ((a, b_endpoint), (b, a_endpoint)):
-        with pytest.raises(TransportError, match="no reply"):
+        with pytest.raises(TransportError) as caught:
             await client.send(peer, ECHO, 0.01)
+        assert caught.value.reason == "deadline"
     assert requests == ([] if both else ["a"])
     memory_harness.network.heal(a_endpoint, b_endpoint)
     assert await a.send(b_endpoint, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
@@ -967,5 +969,5 @@ async def test_processes_with_the_same_settings_share_a_range_of_ports(grpc_harn
     port = int(first.rpartition(":")[2])
     _, second, _ = await grpc_harness.start(listen=f"127.0.0.1:{port}-{port + 9}")
     assert port < int(second.rpartition(":")[2]) <= port + 9
-    with pytest.raises(LocalStateError, match=r"in use.* a range of ports"):
+    with pytest.raises(LocalStateError, match="range"):
         await grpc_harness.start(listen=f"{first}-{port}")

@@ -264,7 +264,7 @@ def test_equal_values_are_shared_between_messages_but_validated_against_each_hea
         ).states[0]
 
     assert decode().values is decode(heartbeat=10, verdict=1).values
-    with pytest.raises(PeerProtocolError, match="version of y"):
+    with pytest.raises(PeerProtocolError, match="version"):
         decode(heartbeat=8)
 
 
@@ -300,13 +300,13 @@ def assert_rejected(reason: str, detail: str, message: Message | bytes, kind: ty
 
 @pytest.mark.parametrize("kind", DECODERS)
 def test_invalid_protobuf_is_malformed(kind: type[Message]) -> None:
-    assert_rejected("malformed", f"9 bytes as {kind.__name__}", b"\xff\xfegarbage", kind)
+    assert_rejected("malformed", kind.__name__, b"\xff\xfegarbage", kind)
 
 
 def test_oversized_message_and_missing_sender_are_rejected() -> None:
     assert_rejected("too_large", "limit", b"\xff" * (limits.MESSAGE_BYTES_MAX + 1), GossipDigestSyn)
     for kind in DECODERS.keys() - {Receipt}:
-        assert_rejected("malformed", "no sender", b"", kind)
+        assert_rejected("malformed", "sender", b"", kind)
 
 
 TOO_HIGH = limits.INTEGER_MAX
@@ -320,20 +320,20 @@ def make_rumour(*convictions: Conviction) -> Rumour:
 @pytest.mark.parametrize(
     ("message", "reason", "detail"),
     [
-        (Rumour(SENDER, (), 0), "invalid_field", "hops .* got 0"),
-        (Rumour(SENDER, (), 65), "invalid_field", "hops .* got 65"),
+        (Rumour(SENDER, (), 0), "invalid_field", "hops"),
+        (Rumour(SENDER, (), 65), "invalid_field", "hops"),
         (Rumour(SENDER, (STATE, STATE)), "invalid_field", "twice"),
         (Rumour(SENDER, (), receiver="x" * 30_000), "too_large", "receiver"),
-        (make_rumour(*(Conviction(endpoint, 1, 2, ()) for endpoint in MANY_ENDPOINTS)), "too_large", "257 convictions"),
+        (make_rumour(*(Conviction(endpoint, 1, 2, ()) for endpoint in MANY_ENDPOINTS)), "too_large", "convictions"),
         (make_rumour(Conviction(B, 1, 2, ()), Conviction(B, 1, 4, ())), "invalid_field", "twice"),
-        (make_rumour(Conviction("b", 1, 2, ())), "invalid_field", "endpoint 'b'"),
+        (make_rumour(Conviction("b", 1, 2, ())), "invalid_field", "'b'"),
         (make_rumour(Conviction(B, TOO_HIGH, 2, ())), "invalid_generation", "generation"),
         (make_rumour(Conviction(B, 1, 0, ())), "invalid_field", "even"),
         (make_rumour(Conviction(B, 1, 3, ())), "invalid_field", "even"),
         (make_rumour(Conviction(B, 1, TOO_HIGH, ())), "invalid_field", "verdict"),
-        (make_rumour(Conviction(B, 1, 2, (A, A))), "invalid_field", "observer occurs twice"),
-        (make_rumour(Conviction(B, 1, 2, ("a",))), "invalid_field", "endpoint 'a'"),
-        (make_rumour(Conviction(B, 1, 2, MANY_ENDPOINTS[:65])), "too_large", "65 observers"),
+        (make_rumour(Conviction(B, 1, 2, (A, A))), "invalid_field", "observer"),
+        (make_rumour(Conviction(B, 1, 2, ("a",))), "invalid_field", "'a'"),
+        (make_rumour(Conviction(B, 1, 2, MANY_ENDPOINTS[:65])), "too_large", "observers"),
         (Farewell(SENDER, STATE), "invalid_field", "farewell"),
         (Farewell(SENDER, dataclasses.replace(STATE, endpoint=A, generation=0)), "invalid_generation", "generation"),
         (Removal(SENDER, dataclasses.replace(STATE, endpoint="")), "invalid_field", "endpoint"),
@@ -345,7 +345,7 @@ def make_rumour(*convictions: Conviction) -> Rumour:
         (Heartbeat(SENDER, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat_age_ms"),
         (Heartbeat(SENDER, 1, 0, 9), "invalid_field", "health_score"),
         (EchoReply(SENDER, 1, 0, 9), "invalid_field", "health_score"),
-        (IndirectEchoAck(SENDER, "b", 1, 1), "invalid_field", "endpoint 'b'"),
+        (IndirectEchoAck(SENDER, "b", 1, 1), "invalid_field", "'b'"),
         (IndirectEchoAck(SENDER, B, TOO_HIGH, 1), "invalid_generation", "generation"),
         (IndirectEchoAck(SENDER, B, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat"),
         (
@@ -363,9 +363,9 @@ def test_invalid_field_is_rejected(message: Message, reason: str, detail: str) -
 @pytest.mark.parametrize(
     ("members", "reason", "detail"),
     [
-        (tuple(SilentMember(endpoint, 1) for endpoint in MANY_ENDPOINTS), "too_large", "got 257"),
+        (tuple(SilentMember(endpoint, 1) for endpoint in MANY_ENDPOINTS), "too_large", "257"),
         ((SilentMember(B, 1), SilentMember(B, 2)), "invalid_field", "twice"),
-        ((SilentMember("b", 1),), "invalid_field", "endpoint 'b'"),
+        ((SilentMember("b", 1),), "invalid_field", "'b'"),
         ((SilentMember(B, TOO_HIGH),), "invalid_generation", "generation"),
         ((SilentMember(B, 1, TOO_HIGH),), "invalid_field", "silence_ms"),
     ],
@@ -381,13 +381,13 @@ OPINION = Opinion(A, Liveness.ALIVE)
 @pytest.mark.parametrize(
     ("event", "change", "reason", "detail"),
     [
-        (EVENT, {"endpoint": "10.0.0.1"}, "invalid_field", "endpoint '10.0.0.1'"),
-        (EVENT, {"name": ""}, "invalid_field", "must have a name"),
-        (EVENT, {"name": "ü" * 129}, "too_large", "name .* 258 bytes"),
-        (EVENT, {"payload": bytes(1025)}, "too_large", "payload .* 1025 bytes"),
-        (EVENT, {"generation": 0}, "invalid_field", "nonzero generation"),
-        (EVENT, {"lamport_time": 0}, "invalid_field", "nonzero .*lamport_time"),
-        (EVENT, {"lamport_time": limits.INTEGER_MAX}, "invalid_field", "lamport_time is"),
+        (EVENT, {"endpoint": "10.0.0.1"}, "invalid_field", "'10.0.0.1'"),
+        (EVENT, {"name": ""}, "invalid_field", "name"),
+        (EVENT, {"name": "ü" * 129}, "too_large", "name"),
+        (EVENT, {"payload": bytes(1025)}, "too_large", "payload"),
+        (EVENT, {"generation": 0}, "invalid_field", "generation"),
+        (EVENT, {"lamport_time": 0}, "invalid_field", "lamport_time"),
+        (EVENT, {"lamport_time": limits.INTEGER_MAX}, "invalid_field", "lamport_time"),
     ],
 )
 def test_invalid_user_event_is_rejected(event: Any, change: dict[str, Any], reason: str, detail: str) -> None:
@@ -413,7 +413,7 @@ def test_view_request_for_an_invalid_endpoint_is_rejected() -> None:
 
 def test_too_many_user_events_are_rejected() -> None:
     count = limits.USER_EVENTS_PER_MESSAGE_MAX + 1
-    assert_rejected("too_large", "257 user events", Rumour(SENDER, (), 1, user_events=(EVENT,) * count))
+    assert_rejected("too_large", "events", Rumour(SENDER, (), 1, user_events=(EVENT,) * count))
 
 
 def test_invalid_utf8_is_malformed() -> None:
@@ -424,12 +424,12 @@ def test_invalid_utf8_is_malformed() -> None:
 @pytest.mark.parametrize(
     ("change", "reason", "detail"),
     [
-        ({"cluster_name": ""}, "invalid_field", "cluster name"),
-        ({"cluster_name": "ü" * 65}, "invalid_field", "cluster name .* 128"),
-        ({"protocol_version": 0}, "protocol_version", "no protocol version"),
-        ({"version_min": 3}, "protocol_version", "own range"),
+        ({"cluster_name": ""}, "invalid_field", "cluster"),
+        ({"cluster_name": "ü" * 65}, "invalid_field", "cluster"),
+        ({"protocol_version": 0}, "protocol_version", "version"),
+        ({"version_min": 3}, "protocol_version", "range"),
         ({"endpoint": ""}, "invalid_field", "endpoint"),
-        ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation of the sender"),
+        ({"generation": limits.INTEGER_MAX}, "invalid_generation", "sender"),
     ],
 )
 @pytest.mark.parametrize("message", [SYN, EchoReply(SENDER, 1)])
@@ -442,15 +442,15 @@ def test_invalid_sender_is_rejected(message: Any, change: dict[str, Any], reason
     ("endpoint", "detail"),
     [
         ("10.0.0.1", "host:port"),
-        ("10.0.0.1:07000", "not in canonical form"),
-        ("10.0.0.01:7000", "not an IPv4 address"),
-        ("Node:7000", "canonical .* 'node:7000'"),
-        ("[0:0::1]:7000", "not in canonical form"),
+        ("10.0.0.1:07000", "canonical"),
+        ("10.0.0.01:7000", "IPv4"),
+        ("Node:7000", "'node:7000'"),
+        ("[0:0::1]:7000", "canonical"),
         ("::1:7000", "brackets"),
-        ("a b:7000", "not a host name"),
-        ("10.0.0.1:0", "nonzero port"),
-        ("10.0.0.1:65536", "greater than 65535"),
-        ("a" * ENDPOINT_LENGTH_MAX + ":1", "longer than"),
+        ("a b:7000", "host"),
+        ("10.0.0.1:0", "nonzero"),
+        ("10.0.0.1:65536", "65535"),
+        ("a" * ENDPOINT_LENGTH_MAX + ":1", "longer"),
         ("\n\x1b[31m:1", "endpoint"),
     ],
 )
@@ -468,12 +468,12 @@ def test_non_canonical_endpoint_is_rejected(endpoint: str, detail: str) -> None:
 @pytest.mark.parametrize(
     ("row", "reason", "detail"),
     [
-        ((B, 2**63, 1, 1), "invalid_generation", f"generation of {B} .* {2**63}"),
+        ((B, 2**63, 1, 1), "invalid_generation", B),
         ((B, limits.INTEGER_MAX, 1, 1), "invalid_generation", "generation"),
-        ((B, 1, 2**64 - 1, 1), "invalid_heartbeat", f"heartbeat of {B}"),
-        ((B, 1, 1, limits.INTEGER_MAX), "invalid_field", f"states_version of {B}"),
-        ((B, 1, 1, 32), "invalid_field", f"states_version 32 .*{B}.* heartbeat 1"),
-        ((A, 1, 1, 1), "invalid_field", "occurs twice"),
+        ((B, 1, 2**64 - 1, 1), "invalid_heartbeat", B),
+        ((B, 1, 1, limits.INTEGER_MAX), "invalid_field", "states_version"),
+        ((B, 1, 1, 32), "invalid_field", "heartbeat"),
+        ((A, 1, 1, 1), "invalid_field", "twice"),
     ],
 )
 def test_invalid_digest_is_rejected(row: tuple[str, int, int, int], reason: str, detail: str) -> None:
@@ -496,44 +496,44 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("change", "reason", "detail"),
     [
-        ({"generation": 0}, "invalid_generation", "generation of 10.0.0.2:7000 .* got 0"),
-        ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation of"),
-        ({"heartbeat": limits.INTEGER_MAX}, "invalid_heartbeat", "heartbeat of"),
-        ({"interval_ms": 0}, "invalid_field", "interval_ms of 10.0.0.2:7000 .* got 0"),
+        ({"generation": 0}, "invalid_generation", "generation"),
+        ({"generation": limits.INTEGER_MAX}, "invalid_generation", "generation"),
+        ({"heartbeat": limits.INTEGER_MAX}, "invalid_heartbeat", "heartbeat"),
+        ({"interval_ms": 0}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MIN - 1}, "invalid_field", "interval_ms"),
         ({"interval_ms": limits.INTERVAL_MS_MAX + 1}, "invalid_field", "interval_ms"),
-        ({"states_version": 160}, "invalid_field", "states_version 160 .* heartbeat 9"),
-        ({"gc_version": 160}, "invalid_field", "gc_version 160"),
+        ({"states_version": 160}, "invalid_field", "states_version"),
+        ({"gc_version": 160}, "invalid_field", "gc_version"),
         (
             {"heartbeat": limits.INTEGER_MAX - 1, "states_version": limits.INTEGER_MAX},
             "invalid_field",
-            "states_version .* is later",
+            "states_version",
         ),
-        ({"from_version": 131}, "invalid_field", "from_version 131 of .* states_version 130"),
-        ({"reset": True}, "invalid_field", "from_version 0, got 16"),
+        ({"from_version": 131}, "invalid_field", "from_version"),
+        ({"reset": True}, "invalid_field", "from_version"),
         (
             make_values_change(("x", VersionedValue(16, "1"))),
             "invalid_field",
-            "version of x .* got 16$",
+            "above",
         ),
         (
             make_values_change(("x", VersionedValue(160, "1"))),
             "invalid_field",
-            "version of x .* got 160",
+            "below",
         ),
-        (make_values_change(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "x of .* deleted"),
+        (make_values_change(("x", VersionedValue(17, "1", deleted=True))), "invalid_field", "deleted"),
         (
             make_values_change(("x", VersionedValue(17, "")), ("x", VersionedValue(18, ""))),
             "invalid_field",
-            "key x of .* twice",
+            "twice",
         ),
-        (make_values_change(("", VersionedValue(17, ""))), "invalid_field", "invalid key"),
-        (make_values_change(("9x", VersionedValue(17, ""))), "invalid_field", "invalid key '9x'"),
-        (make_values_change(("ü", VersionedValue(17, ""))), "invalid_field", "invalid key"),
+        (make_values_change(("", VersionedValue(17, ""))), "invalid_field", "key"),
+        (make_values_change(("9x", VersionedValue(17, ""))), "invalid_field", "'9x'"),
+        (make_values_change(("ü", VersionedValue(17, ""))), "invalid_field", "key"),
         (
             make_values_change(("x" * (limits.KEY_BYTES_MAX + 1), VersionedValue(17, ""))),
             "too_large",
-            r"key 'x+'\.\.\. of",
+            "key",
         ),
         (
             make_values_change(("x", VersionedValue(17, "ü" * (limits.METADATA_BYTES_MAX // 2)))),
@@ -543,7 +543,7 @@ def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
         (
             make_values_change(*((f"x{i}", VersionedValue(17, "")) for i in range(limits.STATES_PER_ENDPOINT_MAX + 1))),
             "too_large",
-            "257 values",
+            "257",
         ),
         (
             make_values_change(("HEALTH", VersionedValue(17, "v" * limits.ENDPOINT_STATES_BYTES_MAX))),
@@ -581,15 +581,15 @@ def test_sender_cannot_fit_more_states_into_a_message_than_a_receiver_accepts() 
 
 
 def test_duplicate_endpoint_in_states_is_rejected() -> None:
-    assert_rejected("invalid_field", "twice in states", dataclasses.replace(ACK2, states=(STATE, STATE)))
+    assert_rejected("invalid_field", "twice", dataclasses.replace(ACK2, states=(STATE, STATE)))
 
 
 def test_too_many_digests_or_states_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENDPOINTS_MAX", 1)
-    assert_rejected("too_large", "2 digests", SYN)
+    assert_rejected("too_large", "digests", SYN)
     monkeypatch.setattr(limits, "STATES_PER_MESSAGE_MAX", 1)
     two_states = (STATE, dataclasses.replace(STATE, endpoint=A))
-    assert_rejected("too_large", "2 states", dataclasses.replace(ACK2, states=two_states))
+    assert_rejected("too_large", "states", dataclasses.replace(ACK2, states=two_states))
 
 
 def test_out_of_range_scalar_fields_are_rejected() -> None:

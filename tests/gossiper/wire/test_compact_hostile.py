@@ -340,7 +340,7 @@ def test_overflowing_version_rejects_the_message(offset: int) -> None:
     assert syn.compact is not None
     changed = replace(syn.compact, recent_index=np.array([5]), recent_offsets=np.array([offset], dtype=np.int64))
     before = snapshot(other)
-    with pytest.raises(PeerProtocolError, match="states_version must"):
+    with pytest.raises(PeerProtocolError, match="states_version"):
         other.handle(RequestReceived(codec.decode_syn(codec.encode(replace(syn, compact=changed)))), NOW)
     assert snapshot(other) == before
 

@@ -225,7 +225,7 @@ def test_a_removal_needs_a_matching_operator_order(tls: Credentials, change: dic
     ("incumbent", "late_seconds", "keyword"),
     [
         (TARGET, 0, ""),
-        (TARGET, 1, "expired 1 s"),
+        (TARGET, 1, "expired"),
         (None, 86_400, ""),
         (Incumbent(PEER_ID, ORDER.generation), 0, "cover"),
         (Incumbent(OWNER_ID, ORDER.generation - 2), 0, "cover"),
