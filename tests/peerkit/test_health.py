@@ -12,11 +12,13 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from gossiper import AsyncGossiper, GossipConfig
+from gossiper.v1 import admin_pb2
 from peerkit.rpc.channels import listen, new_server, open_channel, stop_server
 from peerkit.rpc.health import add_health_and_reflection
 
 TIMEOUT_SECONDS = 20
-SERVICE = "gossiper.v1.GossipAdminService"
+# Reflection finds only services whose module has been imported.
+SERVICE = admin_pb2.DESCRIPTOR.services_by_name["GossipAdminService"].full_name
 
 
 async def test_health_status_follows_member_readiness() -> None:
