@@ -191,7 +191,6 @@ def project(tmp_path: Path, shop: Shop, eventually: Eventually) -> Project:
     return Project(tmp_path, shop.programs, eventually)
 
 
-@pytest.mark.process
 def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: Project, shop: Shop) -> None:
     first_output, second_output, _, _ = find_code_blocks(PAGE, "text")
     source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
@@ -217,7 +216,6 @@ def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: P
     project.wait_for_runs(second, second_output, above_token=token)
 
 
-@pytest.mark.process
 def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: Path) -> None:
     _, _, first_output, second_output = find_code_blocks(PAGE, "text")
     for arguments in (["-m", "django", *find_command("startproject")[1:]], find_command("migrate")[1:]):
@@ -255,7 +253,6 @@ def test_environment_variables_join_two_hosts(monkeypatch: pytest.MonkeyPatch, e
         eventually(has_one_leader)
 
 
-@pytest.mark.process
 def test_celery_runs_one_job_and_invalidates_all_caches_while_recycling(
     redis_url: str, shop: Shop, tmp_path: Path
 ) -> None:
@@ -281,7 +278,6 @@ def test_celery_runs_one_job_and_invalidates_all_caches_while_recycling(
         shop.check_invalidation(get_prices, partial(call, "set_price", "tea"))
 
 
-@pytest.mark.process
 def test_django_runs_one_job_and_invalidates_all_caches_while_recycling(shop: Shop) -> None:
     address = f"127.0.0.1:{shop.programs.port()}"
     options = ("--preload", "--workers", str(WORKERS), "--max-requests", str(REQUESTS_MAX), "--bind", address)
@@ -306,7 +302,6 @@ def test_database_rejects_a_lower_token_and_reports_the_highest(
     member.report_higher_token.assert_called_once_with("report", 7)
 
 
-@pytest.mark.process
 def test_recorded_period_waits_for_the_broker_and_runs_once(tmp_path: Path, eventually: Eventually) -> None:
     with reserve_port() as reserved, ExitStack() as stack:
         port, write_report = reserved.getsockname()[1], Mock()

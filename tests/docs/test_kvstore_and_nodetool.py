@@ -45,7 +45,6 @@ def run_in_background(command: str, log: Path) -> Iterator[subprocess.Popen[str]
             process.terminate()
 
 
-@pytest.mark.process
 @pytest.mark.timeout(400)
 def test_commands_print_the_documented_output(
     open_page: OpenPage, tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]

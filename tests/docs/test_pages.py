@@ -97,7 +97,7 @@ def test_documented_commands_and_options_exist(name: str) -> None:
     code = "".join(re.findall(r"(?s)```\w*\n(.*?)```", text)).replace("\\\n", " ")
     programs = "|".join(PROGRAMS)
     lines = re.findall(rf"(?m)^(?:\$ )?((?:{programs}) .*?)(?: *[|>;#&].*)?$", code)
-    lines += re.findall(rf"`((?:{programs}) [^`|]*)", text)
+    lines += re.findall(rf"`((?:{programs}) [^`|>]*)", text)
     for line in lines:
         program, *words = shlex.split(line)
         if "COMMAND" in words or "[" in line:  # This is a usage synopsis, not an example.

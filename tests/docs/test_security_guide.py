@@ -47,7 +47,6 @@ def test_commands_create_the_documented_certificates(capsys: pytest.CaptureFixtu
     assert "already" in capsys.readouterr().err
 
 
-@pytest.mark.process
 def test_guide_shows_real_output(
     open_page: OpenPage, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
 ) -> None:

@@ -192,7 +192,6 @@ def test_cluster_in_one_process_prints_the_documented_output(capsys: pytest.Capt
     assert [capsys.readouterr().out] == find_code_blocks("sharding.md", "text")
 
 
-@pytest.mark.process
 @pytest.mark.timeout(600)
 def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
     nodes: list[Node], tmp_path: Path, open_page: OpenPage
@@ -273,7 +272,6 @@ def test_rows_survive_growth_a_crash_shrinking_and_a_removal(
     assert guide.remaining == []
 
 
-@pytest.mark.process
 @pytest.mark.timeout(200)
 def test_dead_node_is_replaced_over_tls(nodes: list[Node], tmp_path: Path) -> None:
     seed, dead, replacement = nodes[:3]

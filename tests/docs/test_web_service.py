@@ -50,7 +50,6 @@ def wait_for_members(documented_port: int, port: int) -> list[str]:
     return members
 
 
-@pytest.mark.process
 def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, open_page: OpenPage) -> None:
     port, admin_port = programs.port(), str(programs.port())
     programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
@@ -61,7 +60,6 @@ def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, ope
     guide.run("nodetool", retry=True)
 
 
-@pytest.mark.process
 def test_flask_workers_are_members(programs: Programs, tmp_path: Path) -> None:
     port = programs.port()
     command = find_command("gunicorn", {"8001": str(port)})
@@ -69,7 +67,6 @@ def test_flask_workers_are_members(programs: Programs, tmp_path: Path) -> None:
     wait_for_members(8001, port)
 
 
-@pytest.mark.process
 def test_children_of_multiprocessing_form_a_cluster(programs: Programs, tmp_path: Path) -> None:
     parent = programs.start("pool", str(tmp_path / "pool.py"), PYTHONUNBUFFERED="")
     assert parent.process.wait(60) == 0

@@ -55,7 +55,6 @@ def test_metrics_are_read_over_http() -> None:
     assert case["median_ms"] > 0
 
 
-@pytest.mark.process
 def test_repair_streams_only_differing_rows() -> None:
     result = run_benchmark("repair", "--rows", "2000", "--differences", "0,20", "--write-rounds", "1")
     assert [repair["rows_moved"] for repair in result["repairs"]] == [0, 20, 20]
@@ -88,21 +87,18 @@ def test_no_node_owns_much_more_than_its_share() -> None:
     assert [1 <= case["highest_max"] <= 1.3 for case in cases] == [True, True]
 
 
-@pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_empty_shard_replica_is_filled_and_restarted() -> None:
     result = run_benchmark("sharded_fill", "--rows", "2000")
     assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"]) > 0
 
 
-@pytest.mark.process
 def test_tables_are_compared_and_repaired() -> None:
     result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--cases", "3", "--without-peers")
     assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200]
     assert all(case["client_mb"] < 300 for case in result["cases"])
 
 
-@pytest.mark.process
 def test_node_bootstraps_after_losing_its_rows() -> None:
     result = run_benchmark("refill", "--rows", "2000", "--turns", "1")
     assert result["rows_per_second"] > 0 < result["write_ms"]
@@ -142,7 +138,6 @@ def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
     assert min(case.values()) > 0
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("tls", [False, True])
 def test_real_processes_distinguish_failed_from_blocked_members(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, tls: bool

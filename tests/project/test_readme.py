@@ -26,7 +26,6 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
-@pytest.mark.process
 def test_second_member_takes_over_the_leadership(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "member.py"
     path.write_text(find_files(README_PATH)["member.py"])
@@ -91,7 +90,6 @@ def omit_last_two_nodes(documented: str) -> str:
     return re.sub(r"(?m)^.*127\.0\.0\.1:700[34].*\n", "", documented)
 
 
-@pytest.mark.process
 @pytest.mark.timeout(180)
 def test_killed_node_is_explained_and_repaired(
     cluster: subprocess.Popen[bytes],

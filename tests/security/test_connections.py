@@ -300,6 +300,7 @@ async def test_closed_port_is_reported_as_connection_refused_with_tls(world: Wor
         assert caught.value.reason == CONNECTION_REFUSED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["client", "async client"])
 @pytest.mark.parametrize("count", [2, 7])
 async def test_client_reaches_servers_behind_a_load_balancer(world: World, caller: str, count: int) -> None:

@@ -63,6 +63,7 @@ def make_member(**settings: Any) -> Gossiper:
     return Gossiper(GossipConfig(cluster_name="shop", listen="127.0.0.1:0", interval_seconds=0.1, **settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listen", ["127.0.0.1", "0.0.0.0"])
 def test_page_rejects_host_names_that_it_was_not_given(
     listen: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -547,7 +547,6 @@ async def test_sharded_removal_revokes_a_member_that_gossip_has_forgotten(cluste
 # -- real processes ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.process
 def test_removed_node_and_revoked_client_stay_out_after_a_cluster_restart(
     node_factory: NodeFactory, eventually: Callable[..., None], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -37,7 +37,6 @@ for g in (stateless, stateless, stateful):
 """
 
 
-@pytest.mark.process
 def test_forked_workers_with_one_certificate_all_become_members(tmp_path: Path) -> None:
     tls = Authority(tmp_path / "ca").issue("machine")
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -38,6 +38,7 @@ def test_network_that_alters_a_published_value_is_detected(monkeypatch: pytest.M
     assert_detected("phantom_value", seconds=10)
 
 
+@pytest.mark.slow
 def test_network_that_never_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedNetwork, "heal", lambda *_, **__: None)
     assert_detected("core_not_alive", seconds=20)

@@ -53,7 +53,7 @@ def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> No
     assert counts.get("put")
 
 
-@pytest.mark.parametrize("seed", LEADER_SEEDS)
+@pytest.mark.parametrize("seed", [pytest.param(LEADER_SEEDS[0], marks=pytest.mark.slow), *LEADER_SEEDS[1:]])
 def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, leaders=True, seconds=30))
     assert counts["tenures"] > 1

@@ -54,6 +54,7 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
         assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: ShardedCluster) -> None:
     await cluster.start(2, 5)
@@ -148,6 +149,7 @@ async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedC
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
+@pytest.mark.slow
 @in_cluster
 async def test_replacement_takes_over_exactly_the_partitions_of_the_dead_node(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(5)

@@ -267,6 +267,7 @@ async def test_lost_confirmation_delays_the_purge_by_one_repair() -> None:
 # --- faults in single ranges ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [True, False], ids=["peer knows one more node", "peer knows one node less"])
 async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: bool) -> None:
     async with token_ring(6, 8) as ring:

@@ -116,5 +116,6 @@ async def count_work(range_count: int) -> int:
     return count[0]
 
 
+@pytest.mark.slow
 async def test_the_work_of_the_scheduler_is_about_linear_in_the_number_of_ranges() -> None:
     assert await count_work(400) < 9 * await count_work(50)

@@ -121,6 +121,7 @@ async def test_equal_replica_is_not_marked_repaired_while_another_differs() -> N
         assert all(entry.repaired.min() > max(version, initial[0].max()) for entry in watermarks)
 
 
+@pytest.mark.slow
 async def test_delete_survives_when_its_key_is_overwritten_during_repair() -> None:
     """A deleted row stays deleted while another replica keeps overwriting its key during repair."""
     stores: list[Store] = [MemoryRowStore() for _ in range(3)]

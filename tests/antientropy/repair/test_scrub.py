@@ -169,6 +169,7 @@ async def test_service_scrubs_in_background_and_repair_restores_corrupt_rows(tmp
                 assert cluster.is_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", [0, 1, 2])
 async def test_corrupt_rows_found_during_repair_do_not_block_other_rows(tmp_path: Path, coordinator: int) -> None:
     """An empty replica receives every row even if one of its two sources has corrupt rows."""

@@ -97,7 +97,6 @@ while True:
 """
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("acknowledged_min", [1, 7, 40])
 def test_acknowledged_writes_survive_sigkill(tmp_path: Path, acknowledged_min: int) -> None:
     """Every batch that a writer process acknowledged is still stored after the process is killed."""
@@ -154,7 +153,6 @@ except StoreError as error:
 """
 
 
-@pytest.mark.process
 def test_failed_disk_write_rejects_the_batch_and_the_store_stays_usable(tmp_path: Path) -> None:
     """A batch that exceeds the kernel's file size limit is rejected, and later writes still succeed."""
     result = subprocess.run(

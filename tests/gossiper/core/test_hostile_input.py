@@ -234,6 +234,7 @@ def test_forged_members_are_not_passed_to_starting_nodes() -> None:
         cluster.run(40)
 
 
+@pytest.mark.slow
 def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
     cluster = make_converged_cluster(3)
     now = int(cluster.now.wall)

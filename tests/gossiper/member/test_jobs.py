@@ -271,7 +271,6 @@ def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually:
         eventually(lambda: member.metrics.value("gossiper_job_failures_total"))
 
 
-@pytest.mark.process
 def test_exit_finishes_a_stop_that_was_cancelled(eventually: Callable[..., None]) -> None:
     program = """
 import asyncio, sys

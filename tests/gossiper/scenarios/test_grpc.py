@@ -10,6 +10,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
+
 from gossiper import AsyncGossiper, GossipConfig
 
 DEADLINE_SECONDS = 60.0
@@ -135,6 +137,7 @@ async def test_members_reconnect_after_partition() -> None:
         await wait_until(lambda: (view := b.member(a.endpoint)) is not None and view.get("side") == "left")
 
 
+@pytest.mark.slow
 async def test_members_seeded_by_load_balancer_form_one_cluster() -> None:
     """The members form one cluster even if the first starts alone and requests are routed back to their senders."""
     async with AsyncExitStack() as stack:

@@ -252,6 +252,7 @@ def create_load_balanced_members(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("together", "hairpin"), [(True, True), (True, False), (False, True)])
 @pytest.mark.parametrize("seed", range(5))
 @cluster_of(0)

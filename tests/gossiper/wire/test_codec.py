@@ -231,6 +231,7 @@ def mutated_messages(draw: st.DrawFn) -> tuple[type[Message], bytes]:
 # -- properties --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(50), deadline=None)
 @given(MESSAGES)
 def test_messages_round_trip_with_a_deterministic_encoding(message: Message) -> None:

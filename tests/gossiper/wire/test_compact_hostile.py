@@ -115,6 +115,7 @@ def test_lagging_and_very_large_heartbeats_are_exchanged_correctly() -> None:
     assert get_known_states(one)[make_endpoint(100)][1] == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("differs", ["census", "states"])
 @pytest.mark.parametrize("jump_seconds", [-20 * YEAR_SECONDS, -3_600, -17, 3_600, 100 * 86_400, 20 * YEAR_SECONDS])
 def test_exchange_survives_a_clock_jump(differs: str, jump_seconds: float) -> None:

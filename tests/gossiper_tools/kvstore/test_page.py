@@ -28,7 +28,6 @@ def local_cluster() -> Iterator[str]:
             process.send_signal(signal.SIGINT)
 
 
-@pytest.mark.process
 @pytest.mark.timeout(240)
 def test_buttons_work_by_keyboard_on_a_phone_and_move_the_leader(chromium: str) -> None:
     with local_cluster() as address, open_in_browser(chromium, address, viewport={"width": 390, "height": 844}) as page:

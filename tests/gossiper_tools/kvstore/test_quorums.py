@@ -106,6 +106,7 @@ def test_replacement_never_starts_a_cluster() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_member_may_restart_alone_with_the_flag_only_after_its_replacement() -> None:
     async def scenario(nodes: SimulatedNodes) -> None:
         await nodes.start(1, 2, 3)
@@ -362,6 +363,7 @@ def test_node_that_gossip_has_forgotten_is_still_waited_for(cause: str) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["address taken", "saved peers expired"])
 def test_node_that_gossip_has_forgotten_is_shown_and_can_be_removed(cause: str) -> None:
     async def scenario(nodes: SimulatedNodes) -> None:

@@ -102,7 +102,6 @@ async def test_removal_of_a_forgotten_replica_needs_an_order_with_tls(
         assert not node.list_absent_members()
 
 
-@pytest.mark.process
 def test_members_cannot_forge_state_and_only_operators_can_remove_nodes(
     node_factory: NodeFactory,
     eventually: Callable[..., None],

@@ -425,7 +425,6 @@ def build_command(port: int, *args: str) -> list[str]:
     return [sys.executable, "-m", "gossiper_tools.nodetool", "-p", str(port), *args]
 
 
-@pytest.mark.process
 async def test_ctrl_c_cancels_the_repair_and_explains_how_to_continue() -> None:
     service = FakeRepairService(updates=[STARTING, STREAMING], should_block=True)
     async with serve_node(service) as port:
@@ -442,7 +441,6 @@ async def test_ctrl_c_cancels_the_repair_and_explains_how_to_continue() -> None:
     assert re.fullmatch(r"nodetool: .*cancelled at 50%.*again.*\n", err.decode())
 
 
-@pytest.mark.process
 async def test_closed_output_pipe_cancels_the_repair() -> None:
     service = FakeRepairService(updates=[STARTING], should_block=True)
     reader, writer = os.pipe()

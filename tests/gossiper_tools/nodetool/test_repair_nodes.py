@@ -16,8 +16,6 @@ from repair_cluster import Cluster, grpc_cluster, make_rows
 
 from antientropy import MemoryRowStore, RepairAdmin, RepairConfig, Row
 
-pytestmark = pytest.mark.process
-
 
 @dataclass
 class Operator:

@@ -177,7 +177,6 @@ def test_help_imports_neither_grpc_nor_rich() -> None:
     assert result.stdout.endswith("nodetool help repair\n[]\n")
 
 
-@pytest.mark.process
 def test_ctrl_c_prints_one_line() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(30)
@@ -201,7 +200,6 @@ def test_ctrl_c_prints_one_line() -> None:
     assert (process.returncode, out, err) == (130, "", "nodetool: interrupted\n")
 
 
-@pytest.mark.process
 def test_closed_output_pipe_prints_no_traceback() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -218,7 +216,7 @@ def test_closed_output_pipe_prints_no_traceback() -> None:
     assert (result.returncode, result.stderr) == (141, "")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["help", "status"]])
 def test_full_disk_prints_one_line(arguments: list[str]) -> None:
     with Path("/dev/full").open("w") as full_device:

@@ -15,8 +15,6 @@ from sql_servers import SqlServer, new_sqlite
 
 from gossiper_tools.tablediff import TableRejectedError, compare, repair_schema
 
-pytestmark = pytest.mark.process
-
 KINDS: Final = ("postgresql", "mariadb", "sqlite")
 WARRANTIES: Final = "django_shop_warranty"
 

@@ -139,6 +139,7 @@ async def test_equal_replicas_need_one_round_trip_and_no_session() -> None:
         assert cluster.count_resources() == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=scale_for_soak(6), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32), st.sampled_from(list(Strategy)), st.integers(2, 4))
 def test_any_strategy_converges_with_concurrent_writes(seed: int, strategy: Strategy, replicas: int) -> None:
@@ -219,6 +220,7 @@ async def test_subrange_repair_leaves_other_tokens_unchanged() -> None:
         assert second_repair.statistics.round_trips == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PULL])
 async def test_token_collisions_exceeding_page_and_list_limits_are_repaired(
     monkeypatch: pytest.MonkeyPatch, mode: RepairMode

@@ -37,7 +37,6 @@ def _wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("kind", SLOW_SCANS)
 @pytest.mark.parametrize(
     ("verb", "stop_signal"), [("compare", signal.SIGTERM), ("repair", signal.SIGHUP), ("watch", signal.SIGHUP)]

@@ -177,7 +177,6 @@ def test_closed_output_is_reported(new_database: NewDatabase) -> None:
             assert process.returncode == 0
 
 
-@pytest.mark.process
 def test_silent_webhook_does_not_delay_the_comparisons(new_database: NewDatabase) -> None:
     urls = new_database("sqlite", *ORDERS), new_database("sqlite", ORDERS[0])
     with (
