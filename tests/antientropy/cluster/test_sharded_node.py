@@ -16,14 +16,16 @@ from antientropy import (
     ReadRejectedError,
     Row,
     ShardedNode,
+    TokenRange,
     WriteRejectedError,
 )
+from antientropy.cluster import exchange
 from antientropy.core.placement import partition_of
 from antientropy.core.roster import PartitionState
 from antientropy.core.tombstones import Watermarks
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import Maintenance
-from antientropy.replica.watermarks import WatermarkStore
+from antientropy.repair.rpc.codec import encode_purge_watermarks
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, __version__
 from gossiper.limits import METADATA_BYTES_MAX
 
@@ -232,7 +234,9 @@ async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) ->
 @pytest.mark.slow
 @in_cluster
 async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: ShardedCluster) -> None:
-    with patch.object(WatermarkStore, "read_with_pending_purge", lambda *_: Watermarks()):
+    # The peers report no watermarks when they exchange rosters, so only a repair can detect the missed purge.
+    no_watermarks = encode_purge_watermarks(Watermarks().fence, TokenRange.full())
+    with patch.object(exchange, "encode_purge_watermarks", return_value=no_watermarks):
         await restore_after_two_repairs(cluster)
         await cluster.repair_all()
     assert cluster[1].read_replicas(KEYS[0]).count(cluster.endpoint(3)) == 0
