@@ -52,7 +52,7 @@ def test_guide_shows_real_output(
 ) -> None:
     """One local cluster serves both the first section and the revocations, for which it stands in for ``shop``."""
     start_command = find_code_blocks(PAGE, "sh")[0].splitlines()[-1].removeprefix("kvstore ")
-    options = "--cluster-name shop --base-port 0 --interval-seconds 0.1 --output json"
+    options = "--base-port 0 --interval-seconds 0.1 --output json"
     arguments = [sys.executable, "-m", "gossiper_tools.kvstore", *shlex.split(f"{start_command} {options}")]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE) as cluster:
         try:
@@ -65,6 +65,7 @@ def test_guide_shows_real_output(
             while not guide.remaining[0][0].startswith("nodetool"):
                 guide.run("", status=None)
 
+            guide.substitutions["shop"] = "kvstore"
             monkeypatch.chdir("cluster")
             monkeypatch.setenv("KVSTORE_TLS", "tls/operator")
             guide.execute("gossiper tls client alice --operator")
