@@ -152,8 +152,10 @@ async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_me
     await node.remove(cluster.host_id(2), force=True)
     # The cleanup then starts with the partition of the key.
     await node.recreate_lost_partitions(range(partition))
-    with Gate(node.store, "drop_range", lambda token_range: token_range == PARTITION_RANGES[partition]) as gate:
-        recreation = asyncio.create_task(node.recreate_lost_partitions([partition]))
+    with Gate(node.store, "drop_range") as gate:
+        recreation = asyncio.create_task(node.recreate_lost_partitions(node.roster.find_lost_partitions()[:2]))
+        await gate.wait_for_call()
+        gate.let_one_pass()
         await gate.wait_for_call()
         cleanup = asyncio.create_task(node.cleanup())
         await asyncio.sleep(2)

@@ -294,3 +294,23 @@ asyncio.run(main())
         eventually(lambda: any(isinstance(event, EndpointDead) for event in events))
     assert sum(isinstance(event, UserEvent) for event in events) == 50
     assert [event.reason for event in events if isinstance(event, EndpointDead)] == ["shutdown"]
+
+
+@cluster_of(1)
+async def test_next_tenure_waits_for_a_coroutine_that_is_slow_to_handle_its_cancellation(cluster: Members) -> None:
+    (member,), steps, tokens = cluster.nodes, [], []
+
+    async def lead(tenure: Tenure) -> None:
+        steps.append("start")
+        tokens.append(tenure.token)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(10 if len(tokens) == 1 else 0)
+            steps.append("end")
+
+    member.run_while_leader("job", lead)
+    await asyncio.sleep(10)
+    member.report_higher_token("job", tokens[0] + 1)
+    await asyncio.sleep(20)
+    assert steps == ["start", "end", "start"]

@@ -17,6 +17,7 @@ from effort import scale_for_soak
 from engine_cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from interleaving import interleave
 
 from gossiper.core.effects import LeaveRequested
 from gossiper.core.messages import EndpointState, Sender
@@ -299,3 +300,18 @@ def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> 
     slot = restarted_engine.state.table.find_slot(leaver)
     assert slot is not None
     assert restarted_engine.state.get_view(slot).status == "LEFT"
+
+
+def test_directory_is_not_released_to_a_successor_during_a_write(tmp_path: Path) -> None:
+    """The successor would otherwise use the generation that is being stored."""
+    files, generations = MemberFiles(tmp_path), []
+    files.store_generation(1)
+
+    def take_over() -> None:
+        files.close()
+        with MemberFiles(tmp_path) as successor:
+            generations.append(successor.load().generation)
+
+    with interleave(os, "fsync", take_over):
+        files.store_generation(2)
+    assert generations == [2]

@@ -11,23 +11,25 @@ from interleaving import Gate
 from repair_cluster import FULL, Cluster, RingMembership, make_rows, memory_cluster, run_repair
 from repair_peers import make_compare_request
 
-from antientropy import MemoryRowStore, RepairState
+from antientropy import MemoryRowStore, RepairConfig, RepairState, Row
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.v1 import repair_pb2 as pb
 from gossiper.testing import run
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 
 LEASE_SECONDS = 15
+CONFIG = RepairConfig(version_at=int, purge_interval_seconds=1)
+TOMBSTONE = Row(b"deleted", 1, b"", deleted=True)
 
 
 def run_with_pair(scenario: Callable[[Cluster], Awaitable[None]]) -> None:
     """Run ``scenario`` with two nodes that have the same row."""
 
     async def main() -> None:
-        async with memory_cluster(MemoryRowStore(), MemoryRowStore()) as cluster:
+        async with memory_cluster(MemoryRowStore(), MemoryRowStore(), config=CONFIG) as cluster:
             for node in cluster.nodes:
-                node.store.apply(make_rows(1))
-            await asyncio.sleep(1)  # The indexes are built.
+                node.store.apply(make_rows(1), from_repair=True)
+            await asyncio.sleep(0.5)  # The indexes are built, and no purge is due.
             await scenario(cluster)
 
     run(main())
@@ -39,7 +41,7 @@ def test_repair_waits_for_a_session_that_another_coordinator_has_on_its_own_node
 
     async def scenario(cluster: Cluster) -> None:
         service, rival = cluster[0].service.peer_service, cluster[1].endpoint
-        cluster[1].store.apply(make_rows(differing_rows, start=1))
+        cluster[1].store.apply(make_rows(differing_rows, start=1), from_repair=True)
         await service.unary("Compare", make_compare_request(EMPTY_ROOT, session=1, owner=rival), rival)
         repair = asyncio.create_task(run_repair(cluster[0]))
         await asyncio.sleep(LEASE_SECONDS / 2)
@@ -52,7 +54,7 @@ def test_repair_waits_for_a_session_that_another_coordinator_has_on_its_own_node
 
 def test_no_rows_are_fetched_into_a_range_that_the_node_gave_up_after_the_validation() -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster[1].store.apply(make_rows(1, start=1))
+        cluster[1].store.apply(make_rows(1, start=1), from_repair=True)
         ranges = RingMembership.ranges
 
         def get_ranges(membership: RingMembership, keyspace: str) -> object:
@@ -71,7 +73,7 @@ def test_no_rows_are_fetched_into_a_range_that_the_node_gave_up_after_the_valida
 
 def test_coordinator_takes_its_lease_again_after_a_stall() -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster[1].store.apply(make_rows(1, start=1))
+        cluster[1].store.apply(make_rows(1, start=1), from_repair=True)
         with Gate(cluster[0].store, "apply") as gate:
             repair = asyncio.create_task(run_repair(cluster[0]))
             await gate.wait_for_call()
@@ -79,5 +81,72 @@ def test_coordinator_takes_its_lease_again_after_a_stall() -> None:
             await asyncio.sleep(1)
             assert cluster[0].service.peer_service.is_leased("kv", FULL)
         await repair
+
+    run_with_pair(scenario)
+
+
+async def is_recorded_as_repaired(cluster: Cluster) -> bool:
+    return any(summary.repaired_at is not None for summary in await cluster[0].service.summarize("kv"))
+
+
+def test_equal_range_does_not_count_as_repaired_if_it_gains_a_replica_during_the_validation() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        with Gate(cluster[1].service.peer_service.watermarks["kv"], "join") as gate:
+            repair = asyncio.create_task(run_repair(cluster[0]))
+            await gate.wait_for_call()
+            cluster.ring.endpoints.append("n2:1")
+        assert (await repair)[-1].state is RepairState.PARTIAL
+        assert not await is_recorded_as_repaired(cluster)
+
+    run_with_pair(scenario)
+
+
+def test_range_does_not_count_as_repaired_if_an_old_delete_reaches_only_one_replica_meanwhile() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        cluster[1].store.apply(make_rows(1, start=1), from_repair=True)
+        with Gate(cluster[0].store, "apply") as gate:
+            repair = asyncio.create_task(run_repair(cluster[0]))
+            await gate.wait_for_call()
+            cluster[1].store.apply([TOMBSTONE], from_repair=True)
+        await repair
+        assert TOMBSTONE.key in cluster[0].rows() or not await is_recorded_as_repaired(cluster)
+
+    run_with_pair(scenario)
+
+
+@pytest.mark.parametrize("role", ["coordinator", "participant"])
+def test_tombstone_is_not_purged_while_a_repair_could_deliver_the_row_that_it_shadows(role: str) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node, peer = cluster.nodes
+        for store in (node.store, peer.store):
+            store.apply([TOMBSTONE], from_repair=True)
+        for _ in range(2):
+            await run_repair(node)
+        peer.store.apply(make_rows(1, start=1), from_repair=True)
+        with Gate(node.store, "apply"):
+            repair = asyncio.create_task(run_repair(node if role == "coordinator" else peer))
+            await asyncio.sleep(3 * CONFIG.purge_interval_seconds)
+            assert node.store.tombstone_count == 1
+        await repair
+        await asyncio.sleep(3 * CONFIG.purge_interval_seconds)
+        assert node.store.tombstone_count == 0
+
+    run_with_pair(scenario)
+
+
+def test_repair_that_is_cancelled_repeatedly_still_releases_its_leases() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        service = cluster[0].service
+        cluster[1].store.apply(make_rows(1, start=1), from_repair=True)
+        with Gate(cluster[0].store, "apply") as gate:
+            repair = asyncio.create_task(run_repair(cluster[0]))
+            await gate.wait_for_call()
+            (info,) = await service.active_repairs()
+            cancellations = []
+            for _ in range(10):
+                cancellations.append(asyncio.create_task(service.cancel(info.repair_id)))
+                await asyncio.sleep(0)
+        await asyncio.gather(repair, *cancellations, return_exceptions=True)
+        assert cluster.count_resources() == 0
 
     run_with_pair(scenario)
