@@ -244,8 +244,8 @@ class ProtocolRunner:
         if self._startup_result is None and not self._stop_requested.is_set():
             self._main_task.cancel()
         self._stop_requested.set()
-        # Shutdown must continue even if this call is canceled. The grace period bounds how long it takes.
-        await asyncio.shield(asyncio.wait([self._main_task]))
+        # Unlike awaiting the task, this lets the shutdown continue if the call is canceled. The grace period bounds it.
+        await asyncio.wait([self._main_task])
         if self._startup_result is not None and not self._main_task.cancelled():
             self._main_task.result()
         self._raise_losses()
@@ -262,7 +262,7 @@ class ProtocolRunner:
     async def wait_stopped(self) -> None:
         """Wait until the runner has stopped. Return immediately if it was never started."""
         if self._main_task is not None:
-            await asyncio.shield(asyncio.wait([self._main_task]))
+            await asyncio.wait([self._main_task])
 
     async def _run(self) -> None:
         """Run the node from startup to shutdown. Cancellation acts like a crash: nothing more is sent or written."""

@@ -143,8 +143,6 @@ class RepairSession:
         self._epoch = 0
         self._compare_results: dict[str, CompareResult] = {}
         self._snapshot: ReplicaSnapshot | None = None
-        self._snapshot_lock = asyncio.Lock()
-        """Ensures that only one thread uses the snapshot at a time."""
         self._readiness_wait = _ReadinessWait()
 
     async def run(self) -> SessionResult:
@@ -414,18 +412,15 @@ class RepairSession:
                 rows_max=self._pass_rows_max,
             )
 
-        async with self._snapshot_lock:
-            locator = await context.run_in_thread(create_locator)
+        # The searches of all peers share the snapshot. The executor has one thread, so they never use it concurrently.
+        locator = await context.run_in_thread(create_locator)
         while True:
-            async with self._snapshot_lock:
-                request = await context.run_in_thread(locator.next_request)
+            request = await context.run_in_thread(locator.next_request)
             if request is None:
                 break
             response = await client.locate(request)
-            async with self._snapshot_lock:
-                await context.run_in_thread(locator.feed, response)
-        async with self._snapshot_lock:
-            difference = await context.run_in_thread(lambda: locator.difference)
+            await context.run_in_thread(locator.feed, response)
+        difference = await context.run_in_thread(lambda: locator.difference)
         self._progress.add_strategies(locator.rows_by_strategy)
         is_search_complete = locator.complete_to == TOKEN_MAX
         return DiffResult(

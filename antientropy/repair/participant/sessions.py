@@ -280,9 +280,8 @@ class SessionRegistry:
         self.closed_sessions.move_to_end(session.session_id)
         if len(self.closed_sessions) > FINISHED_SESSIONS_MAX:
             self.closed_sessions.popitem(last=False)
-        if self.sessions.get(session.session_id) is session:
-            del self.sessions[session.session_id]
-            self.leases.release(session.session_id)
+        del self.sessions[session.session_id]
+        self.leases.release(session.session_id)
         await self.close_snapshot(session)
 
     async def close_snapshot(self, session: ParticipantSession) -> None:
