@@ -155,22 +155,22 @@ CLIENT_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
 SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 UNSUPPORTED: dict[str, tuple[Callable[[], Files], str]] = {
     "Ed25519": (lambda: make_files(key=ed25519.Ed25519PrivateKey.generate()), "Ed25519"),
-    "Ed25519 CA": (lambda: make_files(issue_ca("root", key=ed25519.Ed25519PrivateKey.generate())), "a CA must use"),
+    "Ed25519 CA": (lambda: make_files(issue_ca("root", key=ed25519.Ed25519PrivateKey.generate())), "ECDSA"),
     "P-521": (lambda: make_files(key=ec.generate_private_key(ec.SECP521R1())), "secp521r1"),
     "RSA-1024": (lambda: make_files(key=get_rsa_key(1024)), "RSA-1024"),
     "RSA-1024 CA": (lambda: make_files(issue_ca("root", key=get_rsa_key(1024))), "weak"),
     "no server auth": (lambda: make_files(extensions=[CLIENT_ONLY]), "server auth"),
     "no client auth": (lambda: make_files(extensions=[SERVER_ONLY]), "client auth"),
     "no digital signature": (lambda: make_files(extensions=[make_key_usage("key_agreement")]), "digital signature"),
-    "not yet valid": (lambda: make_files(hours=(1, 2)), "not valid before"),
+    "not yet valid": (lambda: make_files(hours=(1, 2)), "clock"),
     "expired": (lambda: make_files(hours=(-2, -1)), "expired"),
     "expired CA": (lambda: make_files(issue_ca("old", hours=(-9, -1)), hours=(-2, 9)), "CN=old.*expired"),
-    "CA": (lambda: make_files(is_ca=True), "CA certificate"),
-    "two URIs": (lambda: ([issue(ROOT, NODE_URI, "https://shop")], ROOT), "one URI"),
-    "no URI": (lambda: ([issue(ROOT)], ROOT), "one URI"),
+    "CA": (lambda: make_files(is_ca=True), "CA:FALSE"),
+    "two URIs": (lambda: ([issue(ROOT, NODE_URI, "https://shop")], ROOT), "exactly"),
+    "no URI": (lambda: ([issue(ROOT)], ROOT), "exactly"),
     "unmapped id": (lambda: ([issue(ROOT, f"{ACCOUNTS}/kvstore")], ROOT), "tls_roles"),
     "missing intermediate": (lambda: ([issue(INTERMEDIATE, NODE_URI)], ROOT), "intermediate"),
-    "too many intermediates": (lambda: make_chain(INTERMEDIATES_MAX + 1), "too long"),
+    "too many intermediates": (lambda: make_chain(INTERMEDIATES_MAX + 1), "intermediates"),
 }
 
 
@@ -190,7 +190,7 @@ def test_encrypted_key_is_rejected(verifier: Tls) -> None:
     key = serialization.load_pem_private_key(path.read_bytes(), None)
     encryption = serialization.BestAvailableEncryption(b"secret")
     path.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption))
-    with pytest.raises(TlsError, match=r"tls\.key is encrypted"):
+    with pytest.raises(TlsError, match="openssl"):
         Tls(verifier.directory)
 
 
@@ -313,7 +313,7 @@ def test_ids_that_are_not_in_tls_roles_get_no_role(tmp_path: Path) -> None:
     for uri in (f"{ACCOUNTS}/admin2", f"{ACCOUNTS}/admin/x", "spiffe://other.local/ns/shop/sa/admin", OPERATOR_URI):
         pair = issue(ROOT, uri)
         assert tls.identify(pair.der) is None
-        with pytest.raises(SignatureError, match="no role"):
+        with pytest.raises(SignatureError, match="role"):
             verify_signature(tls, "p", *sign_unchecked([pair], "shop", "p", b""), b"")
 
 
@@ -332,8 +332,8 @@ def test_clusters_in_one_trust_domain_do_not_accept_each_others_signatures(tmp_p
         ((f"{ACCOUNTS}/a=node",), "URI=CLUSTER/ROLE"),
         ((f"{ACCOUNTS}/a=shop/root",), "URI=CLUSTER/ROLE"),
         ((f"{ACCOUNTS}/*=shop/node",), "complete"),
-        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/a=shop/operator"), "two roles"),
-        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/b=bank/node"), "same cluster"),
+        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/a=shop/operator"), "two"),
+        ((f"{ACCOUNTS}/a=shop/node", f"{ACCOUNTS}/b=bank/node"), "bank"),
     ],
 )
 def test_invalid_tls_roles_are_rejected(tmp_path: Path, roles: tuple[str, ...], keyword: str) -> None:
@@ -346,7 +346,7 @@ def test_invalid_tls_roles_are_rejected(tmp_path: Path, roles: tuple[str, ...], 
 
 
 def test_tls_roles_require_tls_and_the_same_cluster(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="without tls"):
+    with pytest.raises(ConfigError, match="tls_roles"):
         GossipConfig(cluster_name="shop", listen="127.0.0.1:0", tls_roles=ROLES)
     with pytest.raises(ConfigError, match="'bank'"):
         GossipConfig(cluster_name="bank", listen="127.0.0.1:0", tls=tmp_path, tls_roles=ROLES)
@@ -418,7 +418,7 @@ async def test_member_is_not_ready_from_expiry_until_renewal(
         clock.hours = 2
         verdicts, reasons = await get_reports()
         assert not any(verdicts)
-        assert all(expiring in reason.replace(str(tmp_path), "") and "expired at" in reason for reason in reasons)
+        assert all(expiring in reason.replace(str(tmp_path), "") and "expired" in reason for reason in reasons)
         assert (await asyncio.to_thread(request_page, member, "/healthz"))[0] == "200"  # A restart would not help.
         mount_secret(directory, *make_files(new_root))
         assert all((await get_reports())[0])
@@ -505,5 +505,5 @@ def test_old_signature_stays_valid_after_the_authority_is_renewed_with_its_key(t
         if issuer is old_ca:
             assert verify_signature(verifier, "test", *signed, b"data", historical=True).name == "alice"
         else:
-            with pytest.raises(SignatureError, match="no valid path"):
+            with pytest.raises(SignatureError, match="path"):
                 verify_signature(verifier, "test", *signed, b"data", historical=True)

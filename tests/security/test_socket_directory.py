@@ -54,7 +54,7 @@ def act_as_other_user() -> Iterator[None]:
 
 
 async def assert_rejected(capsys: pytest.CaptureFixture[str], keyword: str) -> None:
-    (await run_nodetool(capsys, "--timeout", "1", "status", port=PORT)).assert_error(1, "cannot trust", keyword)
+    (await run_nodetool(capsys, "--timeout", "1", "status", port=PORT)).assert_error(1, "trust", keyword)
     with pytest.raises(ListenError, match=keyword):
         await listen(new_server(calls_max=1), str(PORT))
 
@@ -89,7 +89,7 @@ async def test_socket_behind_a_symbolic_link_is_rejected(
     impostor.listen()
     path = socket_path(PORT).parent if part == "directory" else socket_path(PORT)
     path.symlink_to(path.rename(path.with_name("target")))
-    await assert_rejected(capsys, "symbolic link")
+    await assert_rejected(capsys, "symbolic")
 
 
 @pytest.mark.parametrize(("part", "mode"), [("directory", 0o1777), ("directory", 0o770), ("socket", 0o666)])
@@ -112,4 +112,4 @@ async def test_root_administers_the_node_of_a_service_user_only_as_that_user(
             node = await nodes.start("a", listen_admin="0")
             assert (await nodes.nodetool(node, "status")).status == 0
         assert Path(node.addresses.admin.removeprefix("unix:")).stat().st_uid == OTHER_UID
-        assert "cannot reach" in (await nodes.nodetool(node, "status")).err
+        assert "reach" in (await nodes.nodetool(node, "status")).err

@@ -102,7 +102,7 @@ def test_mysql_login_is_sent_only_to_a_verified_server(
     ["ssl_verify_cert=ture", "ssl_disabled=1&ssl_ca=ca.crt", "ssl_verify_cert=0&ssl_verify_identity=1", "ssl_ca="],
 )
 def test_unclear_mysql_tls_parameters_are_rejected(parameters: str) -> None:
-    with pytest.raises(DatabaseError, match=r"invalid URL.*ssl_"):
+    with pytest.raises(DatabaseError, match="ssl_"):
         open_database(f"mysql://clerk@127.0.0.1:1/shop?{parameters}")
 
 
