@@ -314,3 +314,19 @@ async def test_next_tenure_waits_for_a_coroutine_that_is_slow_to_handle_its_canc
     member.report_higher_token("job", tokens[0] + 1)
     await asyncio.sleep(20)
     assert steps == ["start", "end", "start"]
+
+
+@cluster_of(1)
+async def test_member_stops_although_the_call_is_cancelled_while_a_job_finishes(cluster: Members) -> None:
+    (member,), has_started = cluster.nodes, asyncio.Event()
+
+    async def run(_token: int) -> None:
+        has_started.set()
+        await asyncio.Event().wait()
+
+    member.run_periodically("job", run, interval_seconds=20)
+    await has_started.wait()
+    stop_task = asyncio.create_task(member.stop())
+    await asyncio.sleep(member.config.shutdown_grace_seconds / 2)
+    assert stop_task.cancel()
+    await asyncio.wait_for(member.wait_stopped(), 60)

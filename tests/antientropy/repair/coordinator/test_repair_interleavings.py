@@ -13,11 +13,11 @@ from repair_peers import make_compare_request
 
 from antientropy import MemoryRowStore, RepairConfig, RepairState, Row
 from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.limits import LEASE_SECONDS
 from antientropy.v1 import repair_pb2 as pb
 from gossiper.testing import run
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 
-LEASE_SECONDS = 15
 CONFIG = RepairConfig(version_at=int, purge_interval_seconds=1)
 TOMBSTONE = Row(b"deleted", 1, b"", deleted=True)
 
@@ -103,13 +103,20 @@ def test_equal_range_does_not_count_as_repaired_if_it_gains_a_replica_during_the
 
 def test_range_does_not_count_as_repaired_if_an_old_delete_reaches_only_one_replica_meanwhile() -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster[1].store.apply(make_rows(1, start=1), from_repair=True)
-        with Gate(cluster[0].store, "apply") as gate:
-            repair = asyncio.create_task(run_repair(cluster[0]))
-            await gate.wait_for_call()
-            cluster[1].store.apply([TOMBSTONE], from_repair=True)
-        await repair
-        assert TOMBSTONE.key in cluster[0].rows() or not await is_recorded_as_repaired(cluster)
+        store, peer_store = (node.store for node in cluster.nodes)
+        apply = store.apply
+
+        def delete_on_peer() -> None:
+            peer_store.apply([Row(b"deleted%d" % peer_store.row_count, 1, b"", deleted=True)], from_repair=True)
+
+        def apply_and_delete(rows: list[Row], *, from_repair: bool) -> int:
+            delete_on_peer()
+            return apply(rows, from_repair=from_repair)
+
+        delete_on_peer()
+        with patch.object(store, "apply", apply_and_delete):
+            assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
+        assert not await is_recorded_as_repaired(cluster)
 
     run_with_pair(scenario)
 

@@ -12,13 +12,11 @@ from repair_peers import COORDINATORS, PeerNetwork, make_compare_request, make_r
 
 from antientropy import TokenRange
 from antientropy.core.merkle import EMPTY_ROOT
+from antientropy.limits import LEASE_SECONDS, SNAPSHOTS_MAX
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 from gossiper.testing import run
-
-SNAPSHOTS_MAX = 8
-LEASE_SECONDS = 15
 
 
 def run_with_peers(scenario: Callable[[PeerNetwork], Awaitable[None]]) -> None:
