@@ -149,7 +149,7 @@ Buckets = NDArray[np.bool_]
 #: The metadata names of the watermarks. A store itself enforces the write fence and the purge watermarks.
 WRITE_FENCE_KEY: Final = "fence"
 REPAIRED_WATERMARK_KEY: Final = "repaired"
-PURGE_WATERMARK_KEY: Final = "floors"
+PURGE_WATERMARK_KEY: Final = "purged"
 WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMARK_KEY)
 
 #: The maximum number of joined repairs that a replica remembers. Each node coordinates one or two at a time. Beyond the

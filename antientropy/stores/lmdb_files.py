@@ -1,15 +1,13 @@
 """The files of an LMDB store: their format, locking, integrity check, error translation and snapshot reader.
 
-Format 2 has these databases, with all numbers in big-endian order:
+A store has these databases, with all numbers in big-endian order:
 
 - ``rows`` maps token (8 bytes) + key to a header and the value. The header has the version (8 bytes), flags (1 byte)
   and digest (16 bytes). Rows are therefore in token order, and a scan reads digests without hashing anything.
 - ``tombstones`` indexes the tombstones by version (8 bytes) + token (8 bytes) + digest (16 bytes), with empty values.
-- ``marks`` holds the metadata entries.
+- ``metadata`` holds the metadata entries.
 - ``quarantine`` holds the unmodified records of corrupt rows.
 - ``meta`` holds the format name and the highest version ever stored.
-
-Format 1 had only ``rows`` and ``meta``. It is upgraded to format 2 in one transaction when the store is opened.
 
 When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` runs it in a subprocess.
 """
@@ -47,11 +45,10 @@ from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
 from antientropy.stores.base import RowReader, ScrubResult
 from peerkit.files import FileLock
 
-STORE_FORMAT: Final = b"antientropy rows 2"
-STORE_FORMAT_V1: Final = b"antientropy rows 1"
+STORE_FORMAT: Final = b"antientropy rows 3"
 FORMAT_KEY: Final = b"format"
 VERSION_KEY: Final = b"version_max"
-_DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"marks", b"quarantine")
+_DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"metadata", b"quarantine")
 DATABASES_MAX: Final = len(_DATABASE_NAMES)
 ROW_HEADER: Final = struct.Struct(">QB16s")
 TOKEN: Final = struct.Struct(">Q")
@@ -85,24 +82,25 @@ class Databases:
 
 
 def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
-    """Return the databases of a store, after creating them or upgrading them from format 1 if necessary.
+    """Return the databases of a store, after creating them if it is new.
 
     Raises:
         StoreCorruptError: The files do not belong to a row store, or have an unknown format.
     """
     with environment.begin() as transaction:
         is_empty = transaction.stat()["entries"] == 0
-    stored_format = STORE_FORMAT_V1 if is_empty else _read_format(environment, path)
-    if stored_format not in (STORE_FORMAT, STORE_FORMAT_V1):
+    if is_empty:
+        with environment.begin(write=True) as transaction:
+            databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASE_NAMES))
+            transaction.put(VERSION_KEY, TOKEN.pack(0), db=databases.meta)
+            transaction.put(FORMAT_KEY, STORE_FORMAT, db=databases.meta)
+        return databases
+    stored_format = _read_format(environment, path)
+    if stored_format != STORE_FORMAT:
         raise StoreCorruptError(
             f"{path}: unknown store format {stored_format!r}; this version supports {STORE_FORMAT!r}"
         )
-    if stored_format == STORE_FORMAT:
-        return Databases(*(environment.open_db(name, create=False) for name in _DATABASE_NAMES))
-    with environment.begin(write=True) as transaction:
-        databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASE_NAMES))
-        _upgrade(transaction, databases, path)
-    return databases
+    return Databases(*(environment.open_db(name, create=False) for name in _DATABASE_NAMES))
 
 
 def _read_format(environment: lmdb.Environment, path: Path) -> bytes | None:
@@ -114,24 +112,6 @@ def _read_format(environment: lmdb.Environment, path: Path) -> bytes | None:
     with environment.begin(db=meta) as transaction:
         stored_format: bytes | None = transaction.get(FORMAT_KEY)
     return stored_format
-
-
-def _upgrade(transaction: lmdb.Transaction[bytes], databases: Databases, path: Path) -> None:
-    """Upgrade a new or format 1 store by indexing its tombstones and recording its highest version."""
-    version_max = 0
-    tombstones = []
-    with transaction.cursor(db=databases.rows) as cursor:
-        for db_key, record in cursor:
-            if len(record) < ROW_HEADER.size:
-                raise StoreCorruptError(f"{path}: a row is shorter than its header; {REBUILD_ADVICE}")
-            version, flags, digest = ROW_HEADER.unpack_from(record)
-            version_max = max(version_max, version)
-            if flags & TOMBSTONE_FLAG:
-                tombstones.append(tombstone_index_key(version, db_key, digest))
-    for db_key in sorted(tombstones):
-        transaction.put(db_key, b"", db=databases.tombstones, append=True)
-    transaction.put(VERSION_KEY, TOKEN.pack(version_max), db=databases.meta)
-    transaction.put(FORMAT_KEY, STORE_FORMAT, db=databases.meta)
 
 
 def tombstone_index_key(version: int, db_key: bytes, digest: bytes) -> bytes:

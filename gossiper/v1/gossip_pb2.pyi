@@ -71,7 +71,7 @@ Global___FetchRevocationsResponse: _TypeAlias = FetchRevocationsResponse  # noqa
 class Sender(_message.Message):
     """The sender of a message. The receiver validates it before any other field.
 
-    Two nodes can communicate if their ranges of versions overlap. Every future version must follow these rules:
+    Two nodes can communicate if their ranges of versions overlap. After the first release, these rules apply:
      1. Sender stays field 1 of every request, and keeps its fields. Field numbers and method names are never reused.
         A new field that older nodes can safely ignore does not need a new version.
      2. Until a node knows the range of a peer's current generation, it writes requests in its own `version_min`.

@@ -27,7 +27,6 @@ _JSON_KEYS_BY_FIELD: Final = {
     "failures": "failure_count",
     "first": "first_token",
     "last": "last_token",
-    "skipped": "left_out",
 }
 
 

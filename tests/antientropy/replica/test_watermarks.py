@@ -233,7 +233,7 @@ def test_recent_row_or_old_tombstone_does_not_make_a_replica_stale(
 
 
 def test_stored_names_are_stable() -> None:
-    assert tombstones.WATERMARK_KEYS == ("fence", "repaired", "floors")
+    assert tombstones.WATERMARK_KEYS == ("fence", "repaired", "purged")
 
 
 @pytest.mark.parametrize("versions", [np.zeros(255, np.uint64), np.zeros(256, np.int64)])

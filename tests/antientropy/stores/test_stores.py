@@ -382,26 +382,6 @@ def test_get_many_rejects_too_many_keys(tmp_path: Path, monkeypatch: pytest.Monk
         store.get_many([b"a", b"b", b"c"])
 
 
-def test_format_1_is_upgraded(tmp_path: Path) -> None:
-    rows = [Row(b"%d" % number, number, b"" if number % 5 == 0 else b"v", number % 5 == 0) for number in range(100)]
-    with LmdbRowStore(tmp_path) as store:
-        store.apply(rows)
-    with lmdb.open(str(tmp_path), max_dbs=5) as environment:
-        meta = environment.open_db(b"meta")
-        databases = [environment.open_db(name) for name in (b"tombstones", b"marks", b"quarantine")]
-        with environment.begin(write=True) as transaction:
-            for database in databases:
-                transaction.drop(database)
-            transaction.delete(b"version_max", db=meta)
-            transaction.put(b"format", b"antientropy rows 1", db=meta)
-    for _ in range(2):
-        with LmdbRowStore(tmp_path) as store:
-            assert (store.row_count, store.tombstone_count, store.version_max) == (100, 20, 99)
-            assert_consistent(store)
-    with LmdbRowStore(tmp_path) as store:
-        assert store.purge(make_purge_watermarks(100), 100) == 20
-
-
 def test_truncated_data_file_is_rejected_on_open(tmp_path: Path) -> None:
     """A truncated data file is rejected, because reading past the end of its memory map would cause SIGBUS."""
     with LmdbRowStore(tmp_path) as store:

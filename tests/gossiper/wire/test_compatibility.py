@@ -1,6 +1,6 @@
 """Tests that the wire format of protocol version 2 does not change, and that ranges of versions are negotiated.
 
-Released nodes send the recorded messages, so a recording must never be edited. A new version adds its own file.
+Once a version has been released, its recording must not be edited. A new version adds its own file.
 """
 
 from __future__ import annotations

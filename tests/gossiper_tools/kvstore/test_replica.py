@@ -170,7 +170,7 @@ async def test_watermarks_are_reported_as_versions_and_reject_older_writes(store
 async def test_read_repair_accepts_but_does_not_restore_a_purged_tombstone(store: GatedStore) -> None:
     store.gate.set()
     replica = await create_replica(store)
-    store.write_metadata("floors", np.full(256, 100, ">u8").tobytes())
+    store.write_metadata("purged", np.full(256, 100, ">u8").tobytes())
     expired, recent = Row(b"old", 99, b"", True), Row(b"new", 100, b"", True)
     await replica.apply_rows([expired, recent], is_read_repair=True)
     assert store.scan() == [recent]

@@ -217,7 +217,7 @@ async def test_json_is_one_object_and_progress_goes_to_standard_error(repair: Ru
         "mode": "repair",
         "outcome": "completed",
         "message": "Repair completed successfully",
-        "left_out": {},
+        "skipped": {},
         "progress_ratio": 1.0,
         "rows_differing": 600,
         "rows_moved": 1200,
