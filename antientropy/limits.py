@@ -55,7 +55,7 @@ UPDATES_QUEUED_MAX: Final = 256
 #: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.
 PENDING_CHANGES_MAX: Final = 1_024
 #: The maximum size of a metadata value. It leaves room for a list of replicas for each of 256 buckets.
-METADATA_BYTES_MAX: Final = 1024 * 1024
+METADATA_ENTRY_BYTES_MAX: Final = 1024 * 1024
 #: The maximum size of a metadata name, encoded as UTF-8.
 METADATA_NAME_BYTES_MAX: Final = 64
 #: The maximum number of concurrent LMDB read transactions. Each worker thread and each snapshot uses a 64-byte slot.

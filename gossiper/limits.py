@@ -11,7 +11,8 @@ MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The maximum size of the states that a node puts into one message. It takes half of the default deadline at 1 Mbit/s.
 #: Further states are deferred to later exchanges.
 STATES_BYTES_MAX: Final = 128 * 1024
-#: The maximum number of states in one message. Applying this many takes about 0.1 s. Fewer fit in ``STATES_BYTES_MAX``.
+#: The maximum number of states that a node accepts in one message, or reads from its peers file. Applying this many
+#: takes about 0.1 s. A sender never reaches it, because fewer fit into ``STATES_BYTES_MAX``.
 STATES_PER_MESSAGE_MAX: Final = 4_096
 #: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
 INTEGER_MAX: Final = 2**62

@@ -81,7 +81,7 @@ API_PAGES: Final = {
 }
 _GOSSIPER_METHODS: Final = (
     "start stop members member is_alive publish watch events on_event owner owners leader run_periodically "
-    "run_while_leader report_higher_token set_health broadcast wait_settled leave drain"
+    "run_while_leader report_higher_token set_health broadcast wait_settled leave"
 )
 _STORE_METHODS: Final = "get get_many apply scan close"
 _INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed|transaction_id"
@@ -101,13 +101,10 @@ LEADING_METHODS: Final = {
 }
 #: A pattern for the members of each public class that only other parts of this project use. The reference omits them.
 INTERNAL_MEMBERS: Final = {
-    "Gossiper": "get_removal_order|evidence_ages",
-    "AsyncGossiper": "get_removal_order|evidence_ages",
-    "GossipConfig": "is_tls_optional|interval_ms|release|exchange_timeout_seconds",
-    "Subscription": "put|end|batch|is_closed|discard_pending",
+    "Gossiper": "get_removal_order|find_removal_target",
+    "AsyncGossiper": "get_removal_order|find_removal_target",
+    "GossipConfig": "is_tls_optional|interval_ms|exchange_timeout_seconds",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
-    "MemoryTransport": "start|send|watch|send_heartbeat|disconnect|stop",
-    "VirtualEventLoop": "advance_time|create_task|shutdown_default_executor",
     "Channels": "enforce_revocations",
     "RepairAdmin": r"[A-Z]\w+",
     "RepairScheduler": "annotate|refresh|status|pause|resume",
@@ -116,7 +113,7 @@ INTERNAL_MEMBERS: Final = {
     "RowStore": "purge|subscribe|set_commit_hook|write_metadata",
     "LmdbRowStore": _INTERNAL_STORE_MEMBERS,
     "MemoryRowStore": _INTERNAL_STORE_MEMBERS,
-    "ShardedNode": "is_member_alive|roster",
+    "ShardedNode": "is_member_alive|roster|leave_report",
     "StoreContract": r"test_\w+",
     "KvStoreNode": "handle_command|check_leave|check_remove|list_absent_members|remove_absent_member|stop_serving",
     "KvStoreError": "status|exit_status",

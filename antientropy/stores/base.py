@@ -24,7 +24,7 @@ from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptE
 from antientropy.limits import (
     DIGESTS_PER_CHUNK_MAX,
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
+    METADATA_ENTRY_BYTES_MAX,
     METADATA_NAME_BYTES_MAX,
     VALUE_BYTES_CEILING,
     VALUE_BYTES_MAX,
@@ -615,7 +615,7 @@ def _check_metadata(name: str, value: bytes) -> None:
         raise StoreError(
             f"invalid metadata name {name!r}: expected 1 to {METADATA_NAME_BYTES_MAX} bytes, got {len(name.encode())}"
         )
-    if len(value) > METADATA_BYTES_MAX:
+    if len(value) > METADATA_ENTRY_BYTES_MAX:
         raise StoreError(
-            f"metadata {name!r} is too large: expected at most {METADATA_BYTES_MAX} bytes, got {len(value)}"
+            f"metadata {name!r} is too large: expected at most {METADATA_ENTRY_BYTES_MAX} bytes, got {len(value)}"
         )

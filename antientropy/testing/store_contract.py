@@ -27,7 +27,7 @@ from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptE
 from antientropy.limits import (
     DIGESTS_PER_CHUNK_MAX,
     KEY_BYTES_MAX,
-    METADATA_BYTES_MAX,
+    METADATA_ENTRY_BYTES_MAX,
     METADATA_NAME_BYTES_MAX,
     VALUE_BYTES_MAX,
     VERSION_MAX,
@@ -312,13 +312,13 @@ class StoreContract:
         assert store.read_metadata("mine") is None
         store.write_metadata("mine", b"1")
         store.write_metadata("other", b"")
-        store.write_metadata("mine", b"\0" * METADATA_BYTES_MAX)
-        assert store.read_metadata("mine") == b"\0" * METADATA_BYTES_MAX
+        store.write_metadata("mine", b"\0" * METADATA_ENTRY_BYTES_MAX)
+        assert store.read_metadata("mine") == b"\0" * METADATA_ENTRY_BYTES_MAX
         assert store.read_metadata("other") == b""
         for name, value in (
             ("", b""),
             ("n" * (METADATA_NAME_BYTES_MAX + 1), b""),
-            ("mine", b"\0" * (METADATA_BYTES_MAX + 1)),
+            ("mine", b"\0" * (METADATA_ENTRY_BYTES_MAX + 1)),
         ):
             with pytest.raises(StoreError):
                 store.write_metadata(name, value)

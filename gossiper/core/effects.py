@@ -59,7 +59,7 @@ class SendFailed:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A heartbeat arrived on the stream that a ``OpenWatch`` effect opened to ``peer``."""
+    """A heartbeat arrived on the stream that an ``OpenWatch`` effect opened to ``peer``."""
 
     peer: str
     heartbeat: Heartbeat

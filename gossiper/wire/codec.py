@@ -487,7 +487,7 @@ def _decode_sender(message: _MessageWithSender) -> Sender:
 
 
 def _decode_receiver(message: _MessageWithReceiver) -> str:
-    check_size("the host id of the receiver", len(message.receiver.encode()), limits.MANAGED_STATES_BYTES_MAX)
+    check_size("the host id of the receiver", len(message.receiver.encode()), limits.KEY_BYTES_MAX)
     return message.receiver
 
 

@@ -284,15 +284,6 @@ class NodeClient:
             request.token_ranges.add(first=token_range[0], last=token_range[1])
         return self._repair.Repair(request, timeout=timeout_seconds)
 
-    def find_repair(self, repair_id: str, timeout_seconds: float) -> repair_pb2.RepairInfo | None:
-        """Look up a repair by its full ID. Return None if the node has no such repair or the call fails."""
-        try:
-            active_repairs = self._repair.ListRepairs(repair_pb2.ListRepairsRequest(), timeout=timeout_seconds)
-            history = self._repair.ListHistory(repair_pb2.ListHistoryRequest(), timeout=timeout_seconds)
-        except grpc.RpcError:
-            return None
-        return {repair.repair_id: repair for repair in (*history.repairs, *active_repairs.repairs)}.get(repair_id)
-
     def is_responsive(self) -> bool:
         """Return True if the node responds within the timeout, even if it responds with an error."""
         try:

@@ -31,7 +31,6 @@ _BOOTSTRAP_STATES: Final = {
     "NORMAL": "COMPLETED",
     "LEAVING": "COMPLETED",
     "shutdown": "COMPLETED",
-    "MOVING": "COMPLETED",
     "BOOT": "IN_PROGRESS",
     "LEFT": "DECOMMISSIONED",
 }

@@ -17,7 +17,6 @@ _STATE_LABELS: Final = {
     "shutdown": ("N", "normal"),
     "LEAVING": ("L", "leaving"),
     "BOOT": ("J", "joining"),
-    "MOVING": ("M", "moving"),
 }
 #: The statuses of former members, which gossip remembers for a limited time.
 _DEPARTED_STATUSES: Final = frozenset({"LEFT", "removed"})

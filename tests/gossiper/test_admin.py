@@ -171,7 +171,7 @@ def test_host_id_prefix_identifies_a_node() -> None:
         prefix = nodes[2].host_id[:8]
         assert (await call(admin, "Explain", endpoint=prefix)).explanation.endpoint == nodes[2].endpoint
         code, details = await call_and_get_error(admin, "Remove", host_id="")
-        assert (code, "must not be empty" in details) == (INVALID, True)
+        assert (code, "empty" in details) == (INVALID, True)
         with pytest.raises(ValueError, match=r"\b3\b"):
             nodes[0]._runner.engine.state.expand_host_id("")
         removed = await call(admin, "Remove", host_id=prefix.upper())

@@ -52,9 +52,6 @@ class _Reader:
         self._offset += count
         return part
 
-    def read_rest(self) -> bytes:
-        return self.read_bytes(len(self._data) - self._offset)
-
     def expect_end(self) -> None:
         if self._offset != len(self._data):
             raise PeerMessageError(f"invalid Locate message: {len(self._data) - self._offset} trailing bytes")

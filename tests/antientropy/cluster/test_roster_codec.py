@@ -11,7 +11,7 @@ from sharded_nodes import ShardedCluster, in_cluster
 from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.core.roster import Member, Roster
 from antientropy.errors import PeerMessageError
-from antientropy.limits import METADATA_BYTES_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
+from antientropy.limits import METADATA_ENTRY_BYTES_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 
@@ -61,7 +61,7 @@ def test_largest_roster_fits_into_the_store_and_a_larger_one_is_rejected() -> No
     for number in range(RING_MEMBERS_MAX):
         template.host_id = template.placement_key = f"x{number:063}"
         message.members.append(template)
-    assert encode_roster(decode_roster(message)).ByteSize() < METADATA_BYTES_MAX
+    assert encode_roster(decode_roster(message)).ByteSize() < METADATA_ENTRY_BYTES_MAX
     message.members.append(template)
     with pytest.raises(PeerMessageError, match="twice"):
         decode_roster(message)

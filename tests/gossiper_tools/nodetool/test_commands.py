@@ -223,7 +223,7 @@ async def test_status_of_three_nodes_on_one_host(run: Run) -> None:
 async def test_status_groups_by_data_center(run: Run) -> None:
     view = make_cluster_view(
         make_endpoint_view("10.0.0.10:7000", 1, status="LEAVING,5"),
-        make_endpoint_view("10.0.0.9:7000", 2, status="MOVING,5", DC="east", RACK="r2", LOAD="512"),
+        make_endpoint_view("10.0.0.9:7000", 2, status="BOOT", DC="east", RACK="r2", LOAD="512"),
         make_endpoint_view("10.0.0.8:7000", 3, DC="east", TOKENS="1,2,3", LOAD="many"),
         make_endpoint_view("10.0.0.7:7000", 4, status="LEFT,5,99"),
         make_endpoint_view("10.0.0.6:7000", 5, status=None, liveness=2, HOST_ID="(absent)"),
@@ -246,7 +246,7 @@ async def test_status_groups_by_data_center(run: Run) -> None:
         "|/ State=Normal/Leaving/Joining/Moving\n"
         "--  Address         Load        Tokens  Owns  Host ID                               Rack\n"
         "UN  10.0.0.8:7000   ?           3       ?     00000000-0000-4000-8000-000000000003  rack1\n"
-        "UM  10.0.0.9:7000   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
+        "UJ  10.0.0.9:7000   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
         "\n"
         f"Note: ownership is unknown: the node at 127.0.0.1:{port} does not support repair\n"
     )
