@@ -51,7 +51,7 @@ from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, Vers
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT, SavedPeer, round_seen_time
 from gossiper.core.versions import version_of
 from gossiper.errors import LocalStateError, PeerProtocolError
-from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX
+from gossiper.limits import INTEGER_MAX, MESSAGE_BYTES_MAX, STATES_PER_MESSAGE_MAX
 from gossiper.wire.codec import decode_saved_states, encode
 from peerkit.files import FileLock, read_file, replace_file, sync_directory
 from peerkit.logs import get_logger
@@ -169,13 +169,14 @@ class MemberFiles:
                 return ()
 
     def store_peers(self, sender: Sender, states: tuple[EndpointState, ...]) -> None:
-        """Save the peer states to disk, truncating the list if it exceeds one message (about 30,000 peers).
+        """Save the peer states to disk, truncating the list if it exceeds the limits of one message.
 
         Raises:
             LocalStateError: The file cannot be written.
         """
         if self.directory is None:
             return
+        states = states[:STATES_PER_MESSAGE_MAX]  # A longer list would be rejected entirely when it is loaded.
         while len(message := encode(GossipDigestAck2(sender, states))) > MESSAGE_BYTES_MAX:
             logger.info("%d peers are too many for the peers file; keeping only half of them", len(states))
             states = states[: len(states) // 2]

@@ -9,6 +9,7 @@ import sys
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -271,6 +272,13 @@ def test_peers_are_truncated_to_the_message_size_limit(tmp_path: Path, monkeypat
     with MemberFiles(tmp_path) as files:
         files.store_peers(SENDER, PEERS)
         assert files.load_peers() == PEERS[:1]
+
+
+def test_peers_of_a_very_large_cluster_can_be_loaded_again(tmp_path: Path) -> None:
+    peers = tuple(replace(PEERS[0], endpoint=f"127.0.0.1:{port}") for port in range(10_000, 15_000))
+    with MemberFiles(tmp_path) as files:
+        files.store_peers(SENDER, peers)
+        assert files.load_peers()[:100] == peers[:100]
 
 
 def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> None:
