@@ -312,7 +312,7 @@ def _classify_partitions(roster: Roster, member: Member) -> str:
 
 def _describe_member(node: AdministeredNode, member: Member) -> pb.RingMember:
     kinds, view = _classify_partitions(node.roster, member), node.gossiper.member(member.endpoint)
-    is_new = "c" not in kinds or (view is not None and view.get(JOINING_KEY) is not None)
+    is_new = "c" not in kinds or (view is not None and view.get(JOINING_KEY) == "1")
     if member.is_leaving:
         state = pb.MEMBER_STATE_LEAVING
     elif "i" in kinds and is_new:

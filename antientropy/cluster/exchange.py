@@ -28,7 +28,7 @@ from antientropy.repair.rpc.codec import decode_purge_watermarks, encode_purge_w
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
 from antientropy.v1 import repair_pb2 as pb
-from gossiper import AsyncGossiper, EndpointView, GossipError, PublishError, Status
+from gossiper import AsyncGossiper, EndpointView, LifecycleError, NotRunningError, Status
 from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
@@ -293,13 +293,10 @@ class RosterExchange:
         ring, gossiper = self._ring, self._gossiper
         view = gossiper.member(gossiper.endpoint)
         # An operator may have disabled gossip. The next round tries again.
-        with suppress(GossipError):
-            try:
-                if view is not None and view.get(DIGEST_KEY) != ring.digest:
-                    await gossiper.publish({DIGEST_KEY: ring.digest})
-                await self.publish_consent(is_leaving=False)
-            except PublishError as error:  # The application's metadata has left no room.
-                self._log_limiter.log(logger, logging.WARNING, "publish", "cannot announce the roster: %s", error)
+        with suppress(NotRunningError, LifecycleError):
+            if view is not None and view.get(DIGEST_KEY) != ring.digest:
+                await gossiper.publish({DIGEST_KEY: ring.digest})
+            await self.publish_consent(is_leaving=False)
             if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
                 gossiper.set_status(Status.LEAVING if ring.member.is_leaving else Status.NORMAL)
 

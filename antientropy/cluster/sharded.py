@@ -44,7 +44,7 @@ from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, PublishError
+from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -56,6 +56,9 @@ _PAUSE_INTERVALS: Final = 0.1
 _BLOCKED_INTERVALS_MAX: Final = 10
 #: The minimum time between two publications of the store's size, in gossip intervals.
 _LOAD_INTERVALS: Final = 10
+#: The values that a node publishes from its first message on, so that peers can tell it from a member without a store.
+#: Each is as long as every later value of its key. Otherwise the application's metadata could leave no room for them.
+_INITIAL_VALUES: Final = {DIGEST_KEY: "starting".ljust(16, "."), JOINING_KEY: "0", "LOAD": "unknown".ljust(15, ".")}
 
 
 class ShardedNode(ReplicaNode):
@@ -149,8 +152,7 @@ class ShardedNode(ReplicaNode):
             interval_seconds=gossiper.config.interval_seconds,
         )
         self.repair_service.peer_service.exchange_roster = self._exchange.handle
-        # From its first message on, peers must be able to tell this node from a member that has no store.
-        gossiper.add_metadata({DIGEST_KEY: "starting"})
+        gossiper.add_metadata(_INITIAL_VALUES)
         self._write_lock = threading.Lock()
         self._decommission_lock = asyncio.Lock()
         self._tasks: list[asyncio.Task[None]] = []
@@ -232,9 +234,9 @@ class ShardedNode(ReplicaNode):
             # Otherwise a peer that misses the gossip would wait for this member for ever.
             is_known = self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members)
             if is_known and self._handoff.status().is_idle:
+                await self._exchange.publish_consent(is_leaving=True)
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
-                await self._exchange.publish_consent(is_leaving=True)
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
                     self._leave_report = await self.gossiper.leave()
                 self._has_left = True
@@ -252,17 +254,15 @@ class ShardedNode(ReplicaNode):
         for name, value in gauges.items():
             self.repair_service.metrics.set(name, value, keyspace=self.keyspace)
         self._is_joining &= bool(status.incoming)
-        values: dict[str, str | None] = {JOINING_KEY: "true" if self._is_joining else None}
+        values = {JOINING_KEY: "1" if self._is_joining else "0"}
         if now >= self._load_due_at:
             self._load_due_at = now + _LOAD_INTERVALS * gossiper.config.interval_seconds
-            values["LOAD"] = str(float(await in_thread(self._executors[0], lambda: self.store.stored_bytes)))
+            stored_bytes = await in_thread(self._executors[0], lambda: self.store.stored_bytes)
+            values["LOAD"] = f"{stored_bytes:.9e}"
         view = gossiper.member(gossiper.endpoint)
         if view is not None and (changes := {key: value for key, value in values.items() if view.get(key) != value}):
             with suppress(GossipError):  # An operator may have disabled gossip.
-                try:
-                    await gossiper.publish(changes)
-                except PublishError as error:  # The application's metadata has left no room.
-                    self._log_limiter.log(logger, logging.WARNING, "publish", "cannot publish the status: %s", error)
+                await gossiper.publish(changes)
 
     def register_admin(self, server: grpc.aio.Server) -> None:
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.

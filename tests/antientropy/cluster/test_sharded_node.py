@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -26,7 +27,7 @@ from antientropy.core.tombstones import Watermarks
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import Maintenance
 from antientropy.repair.rpc.codec import encode_purge_watermarks
-from gossiper import AsyncGossiper, GossipConfig, LifecycleError, __version__
+from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
 
 
@@ -417,15 +418,23 @@ async def test_node_announces_its_store_in_its_first_message(cluster: ShardedClu
 
 
 @in_cluster
-async def test_node_warns_if_the_application_leaves_no_room_for_its_keys(cluster: ShardedCluster) -> None:
-    config = GossipConfig(cluster_name="test", listen=cluster.endpoint(1))
-    used_bytes = len(f"DC{config.datacenter}RACK{config.rack}RELEASE_VERSION{__version__}")
-    used_bytes += len("antientropy.roster") + len("starting") + len("filler")
-    with patch("antientropy.cluster.exchange.logger") as roster_log, patch("antientropy.cluster.sharded.logger") as log:
-        await cluster.start(1, metadata={"filler": "x" * (METADATA_BYTES_MAX - used_bytes)})
-        await asyncio.sleep(5)
-    for logger in (roster_log, log):
-        assert str(METADATA_BYTES_MAX) in str(logger.log.call_args_list)
+async def test_full_metadata_does_not_keep_a_node_from_announcing_its_roster(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 2
+    await cluster.start(1)
+    for size in (2**exponent for exponent in reversed(range(METADATA_BYTES_MAX.bit_length()))):
+        view = cluster[1].gossiper.member(cluster.endpoint(1))
+        assert view is not None
+        with suppress(PublishError):
+            await cluster[1].gossiper.publish({"filler": (view.get("filler") or "") + "x" * size})
+    await cluster.start(2)
+    await cluster.settle()
+    await cluster.write(KEYS)
+    await cluster.start(3)
+    await cluster.settle()
+    await asyncio.sleep(30)
+    first, second, _ = sorted(cluster[2].gossiper.members(), key=lambda member: member.endpoint)
+    assert first.get("antientropy.roster") == second.get("antientropy.roster")
+    assert float(first.get("LOAD") or "") == cluster.stores[1].stored_bytes
 
 
 async def split_evenly(cluster: ShardedCluster) -> None:

@@ -134,7 +134,7 @@ async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) ->
     keys = {partition_of(key): key for key in (b"%d" % number for number in range(4000))}
     owners = [node.replicas(keys[partition]) for partition in range(256)]
     counts = Counter(endpoint for endpoints in owners for endpoint in endpoints)
-    await wait_until(lambda: all(view.get("LOAD") for view in node.gossiper.members()))
+    await wait_until(lambda: all((view.get("LOAD") or "")[:1].isdigit() for view in node.gossiper.members()))
     status = await cluster.query(node, "status")
     assert {entry["endpoint"]: entry["owns_ratio"] * 256 for entry in status["nodes"]} == counts
     assert {(entry["status"], entry["load_bytes"] is None) for entry in status["nodes"]} == {("UN", False)}
