@@ -29,7 +29,7 @@ from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
 from peerkit.rpc.admission import require_operator
 
-#: The gossip key that a new member publishes until it has received its first partitions.
+#: The gossip key that is "1" until a new member has received its first partitions, and otherwise "0".
 JOINING_KEY: Final = "antientropy.joining"
 #: The interval between the progress updates of a decommission or a cleanup.
 _UPDATE_INTERVAL_SECONDS: Final = 0.25
