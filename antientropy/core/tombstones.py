@@ -69,7 +69,8 @@ tombstone has no row left to shadow.
 Failure scenarios
 -----------------
 
-* A write, hint or read repair arrives late and is older than a purged tombstone. The write fence rejects it.
+* A write or hint arrives late and is older than a purged tombstone. The write fence rejects it. A read repair bypasses
+  the fence, so the store checks it against the purge watermark, under the lock that a purge takes too.
 * A *tombstone* with an old version arrives late at one replica, which has a row for its key. If it were accepted, it
   would be purged immediately, and the row would return from the other replicas. The write fence rejects it like any
   other late write. The writer is notified, so the delete is never acknowledged. Writers must not acknowledge a write

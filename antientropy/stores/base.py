@@ -260,14 +260,50 @@ class RowStore(ABC):
             RowRejectedError: A row exceeds a limit. Nothing was applied.
             StoreError: The write failed, for example because the disk is full. The store remains usable.
         """
-        incoming_rows = []
-        for row in rows:
-            check_row(row, self.value_bytes_max)
-            incoming_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
+        incoming_rows = self._check_rows(rows)
         if from_repair and self._slices_repair_writes:
             return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(slice_rows, None))
         with self._fair_lock.hold():
             return self._write_rows(incoming_rows, None if from_repair else self._watermarks)
+
+    def apply_read_repair(self, rows: Iterable[Row]) -> bool:
+        """Store rows that were read from another replica outside a repair session, in one transaction.
+
+        They may predate the last repair, so they bypass the write fence. An expired tombstone is skipped, because no
+        replica has a row left for it to delete.
+
+        Args:
+            rows: The rows to apply.
+
+        Returns:
+            False if nothing was applied, because a row is in a closed bucket, or is below the purge watermark and could
+            resurrect deleted data.
+
+        Raises:
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
+            StoreError: The write failed.
+        """
+        incoming_rows = self._check_rows(rows)
+        # No lease holds the purge back, so after a check without the lock, it could remove a row's tombstone.
+        with self._fair_lock.hold():
+            is_expired, is_closed = self._watermarks.is_expired, self._watermarks.is_closed
+            needed = [
+                (header, row)
+                for header, row in incoming_rows
+                if not (row.deleted and is_expired(row.token, row.version))
+            ]
+            if any(is_expired(row.token, row.version) or is_closed(row.token) for _, row in needed):
+                return False
+            self._write_rows(needed, None)
+        return True
+
+    def _check_rows(self, rows: Iterable[Row]) -> list[tuple[RowHeader, Row]]:
+        """Validate all rows, and pair each with its header."""
+        checked_rows = []
+        for row in rows:
+            check_row(row, self.value_bytes_max)
+            checked_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
+        return checked_rows
 
     def _write_rows(self, rows: Iterable[tuple[RowHeader, Row]], watermarks: EnforcedWatermarks | None) -> int:
         """Write the winning rows in one transaction. The caller holds the lock."""

@@ -15,9 +15,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from antientropy.core.rows import Row
-from antientropy.core.tombstones import is_below, is_row_expired
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreError
-from antientropy.stores.enforcement import EnforcedWatermarks
 from gossiper_tools.kvstore.batches import Batcher
 from gossiper_tools.kvstore.bootstrap import Bootstrap, NodeStore, ReplicaStatus
 from gossiper_tools.kvstore.coordinator import Page
@@ -191,25 +189,11 @@ class LocalReplica:
         if self._is_closed:
             raise StoppingError("the node is shutting down")
         if is_read_repair:
-            await self._apply_read_repair(rows)
+            with _translate_store_errors("write failed"):
+                if not await asyncio.to_thread(self._store.apply_read_repair, rows):
+                    raise TooOldError(_TOO_OLD_MESSAGE)
         else:
             await self._commit_batcher.submit(rows)
-
-    async def _apply_read_repair(self, rows: Sequence[Row]) -> None:
-        """Store the rows of a read repair.
-
-        Like rows streamed by a repair, they may predate the last repair, so the write fence does not apply to them.
-        A tombstone that this replica may have purged is skipped: no replica has a row left for it to delete.
-
-        Raises:
-            TooOldError: A row is below the purge watermark, so it could resurrect deleted data.
-        """
-        with _translate_store_errors("write failed"):
-            purge_watermarks = EnforcedWatermarks(self._store.read_metadata).purge_watermarks.tolist()
-            rows = [row for row in rows if not is_row_expired(row, purge_watermarks)]
-            if any(is_below(row.token, row.version, purge_watermarks) for row in rows):
-                raise TooOldError(_TOO_OLD_MESSAGE)
-            await asyncio.to_thread(self._store.apply, rows, from_repair=True)
 
     async def _commit(self, writes: list[Sequence[Row]]) -> Sequence[KvStoreError | None]:
         """Commit a batch of writes, and return an error or None for each."""

@@ -262,15 +262,23 @@ class StoreHandle:
 
     def apply(self, rows: Iterable[Row], **options: Any) -> int:
         """Apply ``rows`` to the store, and check both the incoming and the resulting rows."""
+        with self._observe(rows := list(rows), by_repair=bool(options.get("from_repair"))):
+            return int(self._store.apply(rows, **options))
+
+    def apply_read_repair(self, rows: Iterable[Row]) -> bool:
+        """Apply the ``rows`` of a read repair, with the same checks."""
+        with self._observe(rows := list(rows), by_repair=True):
+            return bool(self._store.apply_read_repair(rows))
+
+    @contextmanager
+    def _observe(self, rows: list[Row], *, by_repair: bool) -> Iterator[None]:
         self._check_alive()
-        rows = list(rows)
         for row in rows:
-            self._rows.record_sent(row, by_repair=bool(options.get("from_repair")))
-        applied_count = int(self._store.apply(rows, **options))
+            self._rows.record_sent(row, by_repair=by_repair)
+        yield
         for stored_row in self._store.get_many([row.key for row in rows]):
             if stored_row is not None:
                 self._machine.record_applied(stored_row)
-        return applied_count
 
     def write_metadata(self, name: str, value: bytes) -> None:
         """Write a metadata entry, and use the bootstrap checkpoint to track whether the machine has all its rows."""

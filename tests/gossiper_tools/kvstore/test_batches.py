@@ -52,3 +52,22 @@ def test_request_that_is_cancelled_during_its_batch_does_not_affect_the_others()
         assert await asyncio.wait_for(second, 10) == 2
 
     run(run_clients())
+
+
+def test_request_that_is_cancelled_in_the_queue_is_not_processed() -> None:
+    processed: list[int] = []
+
+    async def serve(requests: list[int]) -> list[int]:
+        processed.extend(requests)
+        await asyncio.sleep(2)
+        return requests
+
+    async def run_clients() -> None:
+        batcher = Batcher(serve, size_of=lambda _: 1, batch_size_max=1, queue_size_max=100)
+        first, second, third = (asyncio.create_task(batcher.submit(number)) for number in (1, 2, 3))
+        await asyncio.sleep(1)
+        second.cancel()
+        await asyncio.gather(first, third)
+
+    run(run_clients())
+    assert processed == [1, 3]
