@@ -233,6 +233,7 @@ class ShardedNode(ReplicaNode):
                 return
             # Otherwise a peer that misses the gossip would wait for this member for ever.
             is_known = self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members)
+            # A change whose caller has given up is saved without the lock, and may have given partitions back.
             if is_known and self._handoff.status().is_idle:
                 await self._exchange.publish_consent(is_leaving=True)
                 if self._application is not None:
@@ -636,7 +637,10 @@ class ShardedNode(ReplicaNode):
         lost = [
             partition for partition in roster.find_lost_partitions() if partitions is None or partition in partitions
         ]
-        await self._handoff.recreate(lost)
+        # A node that has decided to leave would take the recreated partitions, and their first writes, with it.
+        async with self._decommission_lock:
+            self._check_running()
+            await self._handoff.recreate(lost)
         if lost:
             logger.warning("an operator recreated %d lost partitions, whose missing rows are now gone", len(lost))
         return len(lost)

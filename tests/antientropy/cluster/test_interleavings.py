@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from typing import Any
 from unittest.mock import patch
 
+import grpc
 import pytest
 from interleaving import Gate, interleave
 from repair_peers import make_compare_request
@@ -16,16 +19,19 @@ from antientropy import (
     ClusterError,
     MemoryRowStore,
     ReadRejectedError,
+    RepairUpdate,
     Row,
     ShardedNode,
     WriteRejectedError,
 )
 from antientropy.cluster.codec import decode_roster, encode_roster
+from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.placement import partition_of
 from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
 from antientropy.repair.rpc.codec import write_range
+from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
 
 SESSION = 1
@@ -63,6 +69,27 @@ async def open_session(cluster: ShardedCluster, key: bytes) -> bool:
     response = await cluster[2].repair_service.peer_service.unary("Compare", request, cluster.endpoint(1))
     assert isinstance(response, pb.CompareResponse)
     return not response.HasField("rejection")
+
+
+async def begin_decommission(node: ShardedNode) -> None:
+    with pytest.raises(ClusterError):
+        await node.decommission(timeout_seconds=0.5)
+
+
+def intercept_last_exchanges(
+    cluster: ShardedCluster, action: Callable[[pb.ExchangeRosterRequest], None]
+) -> AbstractContextManager[object]:
+    """Call ``action`` before node 1 handles each roster that node 2 sends after it has handed everything off."""
+    service = cluster[1].repair_service.peer_service
+    handle = service.exchange_roster
+
+    async def intercept(request: pb.ExchangeRosterRequest) -> object:
+        assert handle is not None
+        if not any(decode_roster(request.roster).members[cluster.host_id(2)].partitions):
+            action(request)
+        return await handle(request)
+
+    return patch.object(service, "exchange_roster", intercept)
 
 
 # --- releasing a partition ---
@@ -126,6 +153,64 @@ async def test_repair_does_not_count_if_the_store_turns_out_to_be_a_backup_meanw
 
 
 # --- opening a partition ---
+
+
+@in_cluster
+async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repair_starts(
+    cluster: ShardedCluster,
+) -> None:
+    """The repair then succeeds, because the empty partition is its only replica."""
+    key = await start_pair(cluster)
+    node, has_repaired = cluster[1], asyncio.Event()
+    repair = node.repair_service.repair
+
+    async def remove_source_and_repair(*arguments: Any, **options: Any) -> AsyncIterator[RepairUpdate]:
+        await cluster.kill(2)
+        await asyncio.sleep(30)
+        await node.remove(cluster.host_id(2), force=True)
+        async for update in repair(*arguments, **options):
+            yield update
+        has_repaired.set()
+
+    await begin_decommission(cluster[2])
+    with patch.object(node.repair_service, "repair", remove_source_and_repair):
+        await cluster.wait_until(has_repaired.is_set)
+    with pytest.raises(ReadRejectedError):
+        await node.get(key)
+    assert partition_of(key) in node.roster.find_lost_partitions()
+
+
+@in_cluster
+async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_write_fence(
+    cluster: ShardedCluster,
+) -> None:
+    key = await start_pair(cluster)
+    node, has_replies, may_continue = cluster[1], asyncio.Event(), asyncio.Event()
+    exported_row = Row(key, int(cluster.now() * 1e6), b"exported")
+    await cluster.repair_all()
+    exchange_with = RosterExchange.exchange_with
+
+    async def exchange_slowly(exchange: RosterExchange, *arguments: Any, **options: Any) -> object:
+        replies = await exchange_with(exchange, *arguments, **options)
+        if any(reply.watermarks and reply.member.is_leaving for reply in replies.values()):
+            has_replies.set()
+            await may_continue.wait()
+        return replies
+
+    with patch.object(RosterExchange, "exchange_with", exchange_slowly):
+        await begin_decommission(cluster[2])
+        await cluster.wait_until(has_replies.is_set)
+        await cluster.kill(2)
+        del cluster.stores[2]
+        await cluster.start(2)
+        await cluster.wait_until(
+            lambda: node.roster.find_lost_partitions() and node.is_member_alive(cluster.host_id(2))
+        )
+        await node.recreate_lost_partitions()
+        await cluster.kill(2)
+        may_continue.set()
+    await asyncio.sleep(1)
+    await node.apply([exported_row])
 
 
 @in_cluster
@@ -239,6 +324,67 @@ async def test_decommission_cannot_be_cancelled_once_the_node_is_leaving_gossip(
 
 
 @in_cluster
+async def test_no_partition_is_recreated_on_a_node_that_is_leaving_gossip(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 1
+    await cluster.grow_and_fill(3)
+    node, recreations = cluster[2], []
+    await cluster.kill(3)
+    await asyncio.sleep(30)
+    await node.remove(cluster.host_id(3), force=True)
+    leave = node.gossiper.leave
+
+    async def recreate_and_leave() -> object:
+        recreations.append(asyncio.create_task(node.recreate_lost_partitions()))
+        await asyncio.sleep(1)
+        return await leave()
+
+    with patch.object(node.gossiper, "leave", recreate_and_leave):
+        await node.decommission()
+    await cluster.wait_until(lambda: cluster.host_id(2) not in cluster[1].roster.members, 30)
+    with pytest.raises(ClusterError):
+        await recreations[0]
+
+
+@in_cluster
+async def test_node_does_not_leave_until_a_peer_has_saved_that_it_holds_nothing(cluster: ShardedCluster) -> None:
+    """The peer ignores the entry, because it has just learned of a later one, from before a restore."""
+
+    def replace_entry(request: pb.ExchangeRosterRequest) -> None:
+        roster = decode_roster(request.roster)
+        entry = roster.members[cluster.host_id(2)]
+        request.roster.CopyFrom(encode_roster(roster.with_member(replace(entry, sequence=entry.sequence + 10))))
+
+    await start_pair(cluster)
+    with intercept_last_exchanges(cluster, replace_entry):
+        decommission = asyncio.create_task(cluster[2].decommission())
+        await cluster.wait_until(lambda: not cluster.stores[2].row_count)
+        await asyncio.sleep(3)
+        assert cluster[2].leave_report is None
+    await decommission
+
+
+@in_cluster
+async def test_node_does_not_leave_if_a_cancellation_is_saved_during_its_last_exchange(cluster: ShardedCluster) -> None:
+    def reject(_request: pb.ExchangeRosterRequest) -> None:
+        raise CallError(grpc.StatusCode.UNAVAILABLE, "not yet")
+
+    await start_pair(cluster)
+    node = cluster[2]
+    await begin_decommission(node)
+    with hold_roster(node, lambda entry: not entry.is_leaving) as gate:
+        with intercept_last_exchanges(cluster, reject):
+            await cluster.wait_until(lambda: not cluster.stores[2].row_count)
+            cancellation = asyncio.create_task(node.cancel_decommission())
+            await gate.wait_for_call()
+            cancellation.cancel()
+        await asyncio.sleep(2)
+    await asyncio.sleep(5)
+    assert node.leave_report is None
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners(1)
+
+
+@in_cluster
 async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes_remain(
     cluster: ShardedCluster,
 ) -> None:
@@ -256,8 +402,7 @@ async def test_decommission_whose_caller_gives_up_still_checks_that_enough_nodes
 async def test_stop_waits_for_a_roster_change_although_every_caller_has_given_up(cluster: ShardedCluster) -> None:
     await start_pair(cluster)
     node = cluster[2]
-    with pytest.raises(ClusterError):
-        await node.decommission(timeout_seconds=0.5)
+    await begin_decommission(node)
     with hold_roster(node, lambda entry: not entry.is_leaving) as gate:
         change = asyncio.create_task(node.cancel_decommission())
         await gate.wait_for_call()
