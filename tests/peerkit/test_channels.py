@@ -8,10 +8,13 @@ import resource
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc.aio
 import pytest
+from interleaving import interleave
 
+from peerkit.rpc import blocking_channel
 from peerkit.rpc.channels import Channels, ListenError, PortInUseError, listen, new_server
 
 Listen = Callable[[str], Awaitable[str]]
@@ -122,3 +125,14 @@ async def test_replacing_a_channel_disturbs_neither_its_last_call_nor_its_succes
     assert states != [grpc.ChannelConnectivity.SHUTDOWN]
     assert await channels.call(endpoint, get_channel, 10) is successor
     await channels.close()
+
+
+def test_threads_that_make_their_first_calls_together_share_one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing the channel would not end the calls on a second connection."""
+    pin = Mock(address="127.0.0.1:1", make_credentials=lambda: (None, []))
+    monkeypatch.setattr(blocking_channel, "verify_server", AsyncMock(return_value=pin))
+    monkeypatch.setattr(grpc, "secure_channel", connect := Mock())
+    call: Any = blocking_channel.open_blocking_channel(pin.address, Mock(), []).unary_unary("/service/Method")
+    with interleave(blocking_channel, "verify_server", lambda: call(b"", timeout=60)):
+        call(b"", timeout=60)
+    assert connect.call_count == 1

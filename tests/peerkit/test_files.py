@@ -61,3 +61,34 @@ except BlockingIOError:
 def test_child_neither_holds_nor_releases_the_lock_of_its_parent(tmp_path: Path) -> None:
     output = subprocess.check_output([sys.executable, "-c", FORK, tmp_path / "lock"], stderr=subprocess.STDOUT)
     assert output == b"False True\nTrue\n"
+
+
+FORK_WHILE_LOCKING = """
+import fcntl, os, sys, threading
+from peerkit.files import FileLock
+
+(has_started, started), (may_exit, keep_alive) = os.pipe(), os.pipe()
+
+def fork():
+    if not os.fork():
+        os.close(keep_alive)
+        os.write(started, b"x")
+        os.read(may_exit, 1)
+        os._exit(0)
+
+def lock_and_fork(*arguments, flock=fcntl.flock):
+    fcntl.flock = flock
+    flock(*arguments)
+    (thread := threading.Thread(target=fork)).start()
+    thread.join(0.1)
+
+fcntl.flock = lock_and_fork
+lock = FileLock(sys.argv[1])
+os.read(has_started, 1)
+del lock  # Like a crash, this closes the descriptor without unlocking it.
+FileLock(sys.argv[1])
+"""
+
+
+def test_child_that_another_thread_forks_while_the_lock_is_taken_does_not_keep_it(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", FORK_WHILE_LOCKING, tmp_path / "lock"], check=True, timeout=60)

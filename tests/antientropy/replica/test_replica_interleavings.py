@@ -10,6 +10,8 @@ from interleaving import interleave
 
 from antientropy import MemoryRowStore, Row, TokenRange
 from antientropy.core.tombstones import Confirmation, Watermarks, overlapping_buckets, uniform_versions
+from antientropy.errors import StoreClosedError
+from antientropy.replica import undo_log
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import WatermarkStore
 
@@ -66,3 +68,20 @@ def test_stale_bucket_is_reported_whenever_the_handoff_asks_for_it() -> None:
     finally:
         sys.setprofile(previous_profiler)
     assert is_stale.argmax() in stale_buckets | watermarks.take_stale_buckets()
+
+
+def test_snapshot_that_expires_as_a_read_starts_does_not_show_the_current_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(undo_log, "PENDING_CHANGES_MAX", 1)
+    monkeypatch.setattr(undo_log, "SNAPSHOT_CHANGES_MAX", 0)
+    store = MemoryRowStore()
+    store.apply([ROW])
+    read = store.read
+
+    def drop_and_read(on_open: Callable[[], None]) -> object:
+        store.drop_range(FULL)
+        return read(on_open)
+
+    with Replica(store) as replica, replica.snapshot(FULL) as snapshot:
+        monkeypatch.setattr(store, "read", drop_and_read)
+        with pytest.raises(StoreClosedError):
+            list(snapshot.digests([FULL]))

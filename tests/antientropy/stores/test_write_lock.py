@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from interleaving import interleave
 
 from antientropy import LmdbRowStore, Row, StoreFullError, TokenRange
 from antientropy.errors import StoreClosedError
@@ -50,26 +51,17 @@ def test_rows_are_written_in_short_transactions(store: LmdbRowStore, transaction
     assert store.apply(ROWS, from_repair=True) == store.apply([], from_repair=True) == 0
 
 
-def test_application_and_repair_writes_alternate() -> None:
-    """Neither of two continuously writing threads is starved of the write lock."""
-    lock, order, stop_event = FairWriteLock(threading.RLock()), [], threading.Event()
+def test_waiting_writer_is_not_overtaken_although_it_is_slow_to_wake_up() -> None:
+    plain_lock = Mock(wraps=threading.RLock())
+    lock, order = FairWriteLock(plain_lock), []
 
     def write(name: str) -> None:
-        while not stop_event.is_set():
-            with lock.hold():
-                order.append(name)
-                time.sleep(0.001)
+        with lock.hold():
+            order.append(name)
 
-    with ThreadPoolExecutor(2) as pool:
-        for name in ("application", "repair"):
-            pool.submit(write, name)
-        deadline = time.monotonic() + 20
-        while len(order) < 200 and time.monotonic() < deadline:
-            time.sleep(0.001)
-        stop_event.set()
-    assert len(order) >= 200
-    # The bound is loose because the threads start at different times and either may be descheduled.
-    assert min(order.count("application"), order.count("repair")) > 50
+    with interleave(plain_lock, "acquire", lambda: write("repair")):
+        write("application")
+    assert order == ["application", "repair"]
 
 
 def test_repair_that_fills_the_store_does_not_break_it(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from itertools import count
 from typing import Any, Final
 
 import psycopg
@@ -362,6 +363,40 @@ def test_locked_row_is_skipped_and_the_others_are_repaired(
     assert [row.key for row in result.unrepaired_rows] == [{"id": str(locked_id)}]
     assert read_rows(b) == [(number, 7 if number == locked_id else 1) for number in range(1, 5)]
     assert apply_repair(a, b).completed
+
+
+@pytest.mark.slow
+def test_repair_does_not_wait_for_each_of_many_locked_rows(
+    create: NewDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    insert = "insert into t select generate_series(1, 500), 1"
+    a, b = create(P, TABLE, insert), create(P, TABLE)
+    write_rows, attempts = Target.write_rows, count()
+
+    def write_impatiently(target: Target, *arguments: Any) -> None:
+        next(attempts)
+        target.database.execute("set local lock_timeout = '1ms'")
+        write_rows(target, *arguments)
+
+    monkeypatch.setattr(Target, "write_rows", write_impatiently)
+    with open_transaction(b, insert):
+        assert not apply_repair(a, b).completed
+    assert 0 < next(attempts) < 500
+
+
+@pytest.mark.slow
+def test_server_does_not_end_a_transaction_that_waits_for_the_other_database(
+    create: NewDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = create(P, TABLE, "insert into t values (1, 1)"), create(P, TABLE)
+    write_rows = Target.write_rows
+
+    def write_late(*arguments: Any) -> None:
+        run_sql(a, "select pg_sleep(1.5)")
+        write_rows(*arguments)
+
+    monkeypatch.setattr(Target, "write_rows", write_late)
+    assert apply_repair(a, f"{b}%20-cidle_in_transaction_session_timeout%3D1s").completed
 
 
 @pytest.mark.slow

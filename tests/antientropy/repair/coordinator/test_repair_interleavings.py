@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -11,9 +12,10 @@ from interleaving import Gate
 from repair_cluster import FULL, Cluster, RingMembership, make_rows, memory_cluster, run_repair
 from repair_peers import make_compare_request
 
-from antientropy import MemoryRowStore, RepairConfig, RepairState, Row
+from antientropy import MemoryRowStore, RepairConfig, RepairMode, RepairOptions, RepairState, Row
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.limits import LEASE_SECONDS
+from antientropy.replica.indexed import Replica
 from antientropy.v1 import repair_pb2 as pb
 from gossiper.testing import run
 from gossiper.testing.virtual_loop import get_running_virtual_loop
@@ -157,3 +159,24 @@ def test_repair_that_is_cancelled_repeatedly_still_releases_its_leases() -> None
         assert cluster.count_resources() == 0
 
     run_with_pair(scenario)
+
+
+def test_difference_between_two_peers_is_found_although_a_write_follows_the_snapshot() -> None:
+    """After the write, the coordinator equals one peer, while its snapshot equals the other."""
+
+    async def scenario() -> None:
+        async with memory_cluster(MemoryRowStore(), MemoryRowStore(), MemoryRowStore(), config=CONFIG) as cluster:
+            cluster[1].store.apply(make_rows(1), from_repair=True)
+            await asyncio.sleep(0.5)  # The indexes are built.
+            snapshot = Replica.snapshot
+
+            def open_and_write(replica: Replica, *arguments: Any) -> object:
+                opened = snapshot(replica, *arguments)
+                cluster[0].store.apply(make_rows(1), from_repair=True)
+                return opened
+
+            with patch.object(Replica, "snapshot", open_and_write):
+                updates = await run_repair(cluster[0], RepairOptions(mode=RepairMode.PREVIEW))
+            assert updates[-1].statistics.rows_differing == 1
+
+    run(scenario())

@@ -108,3 +108,32 @@ def test_simultaneous_comparisons_do_not_exceed_the_limit_of_snapshots() -> None
         assert node.service.snapshot_count == SNAPSHOTS_MAX
 
     run_with_peers(scenario)
+
+
+def test_stream_of_rows_keeps_its_session_open_without_heartbeats() -> None:
+    async def scenario(peers: PeerNetwork) -> None:
+        async def generate_requests() -> AsyncIterator[pb.PushRequest]:
+            for row in rows[1:]:
+                await asyncio.sleep(0.6 * LEASE_SECONDS)
+                yield pb.PushRequest(session=client.session, rows=next(codec.encode_rows(iter([row]))).message)
+
+        rows = [make_row(number) for number in range(4)]
+        node = peers.add_node(rows[:1])
+        client = peers.make_client(node)
+        await client.compare(EMPTY_ROOT)
+        await node.service.request_stream("Push", generate_requests(), COORDINATORS[0])
+        assert node.rows() == rows
+
+    run_with_peers(scenario)
+
+
+def test_replica_that_gives_up_the_range_during_a_session_is_not_reported_as_equal() -> None:
+    async def scenario(peers: PeerNetwork) -> None:
+        node = peers.add_node([make_row(1)])
+        client = peers.make_client(node)
+        await client.compare(EMPTY_ROOT)
+        node.ring.ring = []
+        result = await client.compare(node.root())
+        assert (result.equal, result.rejection is not None, node.service.session_count) == (False, True, 0)
+
+    run_with_peers(scenario)
