@@ -109,8 +109,8 @@ def compare(
     url_b: str,
     *,
     table: NameSpec,
-    key: Sequence[str] = (),
-    columns: Sequence[str] = (),
+    key: Sequence[str] | None = None,
+    columns: Sequence[str] | None = None,
     exclude_columns: Sequence[str] = (),
     column_map: Mapping[str, str] | None = None,
     where: str | None = None,
@@ -150,7 +150,7 @@ def compare(
         DatabaseError: A database is unreachable or a query failed.
         TableRejectedError: The table or one of its columns cannot be compared, or the key is not unique.
         TypeError: A list of columns was given as a single string.
-        ValueError: ``allow``, ``lag_seconds`` or ``throttle`` is invalid.
+        ValueError: An argument is invalid, such as an empty ``key``, ``columns`` or ``where``.
 
     Example:
         >>> import sqlite3

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from gossiper_tools.tablediff.comparison import TablePair
 from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.errors import ConnectionLostError, TableRejectedError, TablesError
 from gossiper_tools.tablediff.names import TableName, find_name, match_names
 from gossiper_tools.tablediff.schema import ColumnOptions, Table, create_selections
+
+T = TypeVar("T")
 
 #: A name that is the same in both databases, or the names in A and in B.
 NameSpec = str | tuple[str, str]
@@ -43,7 +46,13 @@ class TableRequest:
         return first, second
 
     def open(self, connections: DatabasePair, where: str | None) -> TablePair:
-        """Read the schema of both tables, and return a :class:`TablePair` for comparing them."""
+        """Return a :class:`TablePair` for comparing the tables, after reading their schemas.
+
+        Raises:
+            ValueError: ``where`` is blank.
+        """
+        if where is not None and not where.strip():
+            raise ValueError("where is empty; pass None to select all rows")
         first, second = connections.databases
         use_native_hash = bool(first.native_hash_id) and first.native_hash_id == second.native_hash_id
         selections = create_selections(
@@ -53,38 +62,51 @@ class TableRequest:
 
 
 def create_column_options(
-    *, key: Sequence[str], columns: Sequence[str], exclude_columns: Sequence[str], column_map: Mapping[str, str] | None
+    *,
+    key: Sequence[str] | None,
+    columns: Sequence[str] | None,
+    exclude_columns: Sequence[str] | None,
+    column_map: Mapping[str, str] | None,
 ) -> ColumnOptions:
-    """Return the column arguments of the public functions as one object.
+    """Return the column arguments of the public functions as one object."""
+    excluded = _read_names("exclude_columns", exclude_columns, may_be_empty=True)
+    return ColumnOptions(_read_names("key", key), _read_names("columns", columns), excluded, column_map or {})
+
+
+def _read_names(argument: str, names: Iterable[T] | None, *, may_be_empty: bool = False) -> list[T]:
+    """Return an argument as a list, which is empty for None.
 
     Raises:
         TypeError: A single string was given instead of a list of names.
+        ValueError: The list is empty. A filter that matched nothing must not select everything.
     """
-    for argument, names in (("key", key), ("columns", columns), ("exclude_columns", exclude_columns)):
-        if isinstance(names, str):
-            raise TypeError(f"{argument} must be a list of column names, got the string {names!r}")
-    return ColumnOptions(key, columns, exclude_columns, column_map or {})
+    if isinstance(names, str):
+        raise TypeError(f"{argument} must be a list of names, got the string {names!r}")
+    result = list(names or ())
+    if names is not None and not result and not may_be_empty:
+        raise ValueError(f"{argument} is empty; pass None for the default")
+    return result
 
 
 def plan_tables(
     connections: DatabasePair,
     options: ColumnOptions,
-    tables: Sequence[NameSpec] = (),
+    tables: Sequence[NameSpec] | None,
     *,
     schema: NameSpec | None = None,
     exclude_tables: Collection[str] = (),
     table_map: Mapping[str, str] | None = None,
 ) -> list[TableRequest]:
-    """Return a request for each of ``tables``, or for each table of ``schema`` if ``tables`` is empty.
+    """Return a request for each of ``tables``, or for each table of ``schema`` if ``tables`` is None.
 
     Raises:
         TablesError: There are no tables, or an excluded or mapped table or a column option matches nothing.
         TypeError: A single string was given instead of a list of names.
-        ValueError: ``tables`` was combined with ``schema`` or ``table_map``.
+        ValueError: ``tables`` or ``schema`` is empty, or ``tables`` was combined with ``schema`` or ``table_map``.
     """
-    for argument, value in (("tables", tables), ("exclude_tables", exclude_tables)):
-        if isinstance(value, str):
-            raise TypeError(f"{argument} must be a list of table names, got the string {value!r}")
+    tables = _read_names("tables", tables)
+    if schema is not None and not all(_split(schema)):
+        raise ValueError("schema is empty; pass None for the default")
     if tables and schema:
         raise ValueError("tables and schema cannot be combined; qualify each table with its schema instead")
     if tables and table_map:
@@ -95,7 +117,7 @@ def plan_tables(
         requests = _list_schema(
             connections, (None, None) if schema is None else _split(schema), table_map or {}, options
         )
-    for name in exclude_tables:
+    for name in _read_names("exclude_tables", exclude_tables, may_be_empty=True):
         labels = {
             spelling: request.label for request in requests for spelling in (request.label, *_list_names(request))
         }

@@ -6,6 +6,7 @@ rule out, because the script suspends their enforcement as a real repair does.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
@@ -29,6 +30,8 @@ from gossiper_tools.tablediff.writing import (
     reject_referenced,
 )
 
+#: The start of every script that is not empty.
+SCRIPT_HEADER: Final = re.compile(rb"-- for .*; run it with: ")
 #: A planned change, identified by its table and key.
 _Node = tuple[Target, int]
 _UNCHECKED: Final = Rejection("its foreign keys can be checked only after it is written, which --apply does")

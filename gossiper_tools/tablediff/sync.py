@@ -81,8 +81,8 @@ def repair(
     *,
     table: NameSpec,
     source: Literal["A", "B"],
-    key: Sequence[str] = (),
-    columns: Sequence[str] = (),
+    key: Sequence[str] | None = None,
+    columns: Sequence[str] | None = None,
     exclude_columns: Sequence[str] = (),
     column_map: Mapping[str, str] | None = None,
     where: str | None = None,
@@ -117,11 +117,12 @@ def repair(
         The number of rows written (or to be written, in a dry run), and the rows that could not be repaired.
 
     Raises:
-        ValueError: An argument is invalid.
-        TypeError: A list of columns was given as a single string.
+        ValueError: An argument is invalid, such as an empty selection.
+        TypeError: A list of columns was given as a single string, or ``apply`` is not a bool.
         DatabaseError: A database is unreachable or a query failed. Committed batches remain, and a note on the
             exception says how many rows they contain.
         TableRejectedError: The table cannot be repaired safely.
+        TablesError: Both URLs are the same database, and the repair might change its own source.
 
     Example:
         >>> import sqlite3
@@ -156,13 +157,13 @@ def repair_schema(
     url_a: str,
     url_b: str,
     *,
-    tables: Sequence[NameSpec] = (),
+    tables: Sequence[NameSpec] | None = None,
     schema: NameSpec | None = None,
     exclude_tables: Collection[str] = (),
     table_map: Mapping[str, str] | None = None,
     source: Literal["A", "B"],
-    key: Sequence[str] = (),
-    columns: Sequence[str] = (),
+    key: Sequence[str] | None = None,
+    columns: Sequence[str] | None = None,
     exclude_columns: Sequence[str] = (),
     column_map: Mapping[str, str] | None = None,
     where: str | None = None,
@@ -199,10 +200,11 @@ def repair_schema(
         One result per table. If a table could not be compared or written, its ``error`` says why.
 
     Raises:
-        ValueError: An argument is invalid.
-        TypeError: A list of names was given as a single string.
+        ValueError: An argument is invalid, such as an empty selection.
+        TypeError: A list of names was given as a single string, or ``apply`` is not a bool.
         DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
-        TablesError: There are no tables, or an excluded or mapped table or column does not exist.
+        TablesError: There are no tables, an excluded or mapped table or column does not exist, or the repair might
+            change its own source.
 
     Example:
         >>> import sqlite3
@@ -239,6 +241,8 @@ class RepairRun:
     """One repair or dry run of a list of tables. Its results remain available if it is interrupted."""
 
     def __init__(self, *, apply: bool, sql: TextIO | None) -> None:
+        if not isinstance(apply, bool):  # The string "false" is true.
+            raise TypeError(f"apply must be True or False, got {apply!r}")
         self._apply = apply
         self._sql = sql
         self._jobs: list[TableJob] = []
@@ -254,7 +258,7 @@ class RepairRun:
         self,
         urls: tuple[str, str],
         *,
-        tables: Sequence[NameSpec],
+        tables: Sequence[NameSpec] | None,
         schema: NameSpec | None = None,
         exclude_tables: Collection[str] = (),
         table_map: Mapping[str, str] | None = None,
@@ -284,6 +288,8 @@ class RepairRun:
                         job.open()
                         job.compare()
                 self._check_distinct_targets(settings.target)
+                self._check_sources(settings)
+                connections.refresh()
                 if self._apply:
                     self._write(fires_triggers=Risk.TRIGGERS in allow)
                 else:
@@ -303,6 +309,26 @@ class RepairRun:
         counts = Counter(job.pair.selections[side].table.name for job in self._list_active_jobs())
         if repeated := [name for name, count in counts.items() if count > 1]:
             raise TablesError(f"{repeated[0]} is named more than once as a table to write; nothing was written")
+
+    def _check_sources(self, settings: RepairSettings) -> None:
+        """Check that no write can change a source, which is possible if both URLs are the same database.
+
+        Raises:
+            TablesError: A source is also a target, or may show the rows of one.
+        """
+        pairs = [job.pair for job in self._list_active_jobs()]
+        targets = [(pair.databases[settings.target], pair.selections[settings.target].table) for pair in pairs]
+        written = {database.locate(table) for database, table in targets if not table.unwritable_reason}
+        for pair in pairs:
+            table = pair.selections[settings.source].table
+            location = pair.databases[settings.source].locate(table)
+            if location in written:
+                problem = "would be both read and written"
+            elif table.unwritable_reason and any(database == location[0] for database, _ in written):
+                problem = f"{table.unwritable_reason}, so it may show rows that would be written; copy it to a table"
+            else:
+                continue
+            raise TablesError(f"nothing was written: A and B are the same database, and {table.name} {problem}")
 
     def _plan(self) -> None:
         for job in self._list_active_jobs():

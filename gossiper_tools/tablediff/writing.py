@@ -120,8 +120,10 @@ Rejections = dict[tuple[Target, int], Rejection]
 def reject_referenced(foreign_key: ForeignKey) -> Rejection:
     """Return the rejection of a row that other rows reference through ``foreign_key``."""
     child = foreign_key.child.name
-    remedy = "" if foreign_key.child == foreign_key.parent else f"; repair {child} too"
-    return Rejection(f"rows in {child} reference it{remedy}", Cause.REFERENCE)
+    remedy = "clear or change those references by hand, and repair again"
+    if foreign_key.child != foreign_key.parent:
+        remedy = f"repair {child} too, or else {remedy}"
+    return Rejection(f"rows in {child} reference it; {remedy}", Cause.REFERENCE)
 
 
 def reject_orphan(foreign_key: ForeignKey) -> Rejection:

@@ -10,7 +10,13 @@ import click
 
 from gossiper_tools.tablediff.api import compare_table
 from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
-from gossiper_tools.tablediff.cli.options import check_table_options, selection_options, table_options, throttle_option
+from gossiper_tools.tablediff.cli.options import (
+    StrictCommand,
+    check_table_options,
+    selection_options,
+    table_options,
+    throttle_option,
+)
 from gossiper_tools.tablediff.cli.output import (
     WRITER_FACTORIES,
     choose_exit_status,
@@ -69,7 +75,7 @@ def tablediff() -> None:
     """Find and repair the rows that differ between two databases."""
 
 
-@tablediff.command("compare", epilog=_EPILOG, short_help="Find the rows that differ.")
+@tablediff.command("compare", cls=StrictCommand, epilog=_EPILOG, short_help="Find the rows that differ.")
 @table_options
 @selection_options
 @throttle_option
@@ -87,7 +93,7 @@ def compare_tables(
     url_a: str,
     url_b: str,
     *,
-    tables: Sequence[NameSpec],
+    tables: Sequence[NameSpec] | None,
     schema: NameSpec | None,
     exclude_tables: Sequence[str],
     table_map: Mapping[str, str],

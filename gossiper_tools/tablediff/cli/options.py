@@ -15,6 +15,18 @@ from gossiper_tools.tablediff.errors import Risk
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+class StrictCommand(click.Command):
+    """A command that rejects a repeated option unless it takes several values. Click would use the last value."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments as Click does, after checking for repetitions."""
+        _, _, given = self.make_parser(ctx).parse_args(list(args))
+        for option in () if ctx.resilient_parsing else given:
+            if isinstance(option, click.Option) and not (option.multiple or option.is_flag) and given.count(option) > 1:
+                raise click.UsageError(f"{option.opts[0]} can be given only once", ctx)
+        return super().parse_args(ctx, args)
+
+
 def parse_name(text: str) -> NameSpec:
     """Return ``NAME`` as it is, and ``A=B`` as a pair. An equals sign inside quotes is part of a name.
 
@@ -43,11 +55,11 @@ def _unquote(name: str) -> str:
     return name[1:-1].replace('""', '"') if len(name) > 1 and name[0] == name[-1] == '"' else name
 
 
-def _parse_column_lists(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> list[str]:
+def _parse_column_lists(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> list[str] | None:
     names = [_unquote(name) for text in texts for name in _split_unquoted(text, ",")]
     if not all(names):  # An unset shell variable must not select all columns.
         raise click.BadParameter(f"expected column names separated by commas, got {','.join(texts)!r}")
-    return names
+    return names or None
 
 
 def _parse_name_map(_context: click.Context, _parameter: click.Parameter, texts: Sequence[str]) -> dict[str, str]:
@@ -87,6 +99,7 @@ def table_options(command: F) -> F:
             "tables",
             multiple=True,
             type=parse_name,
+            callback=lambda _context, _parameter, tables: tables or None,
             metavar="NAME[=NAME]",
             help="Table or view, with its name in B if that differs. Can be repeated.  [default: all tables]",
         ),
@@ -110,7 +123,9 @@ def table_options(command: F) -> F:
     )
 
 
-def check_table_options(tables: Sequence[NameSpec], schema: NameSpec | None, table_map: Mapping[str, str]) -> None:
+def check_table_options(
+    tables: Sequence[NameSpec] | None, schema: NameSpec | None, table_map: Mapping[str, str]
+) -> None:
     """Raise ``click.UsageError`` if ``--table`` was combined with ``--schema`` or ``--map-table``."""
     if tables and table_map:
         raise click.UsageError("--map-table cannot be combined with --table; use --table NAME_IN_A=NAME_IN_B instead")

@@ -13,9 +13,10 @@ from typing import IO, Any, Final, TextIO, cast
 
 import click
 
-from gossiper_tools.tablediff.cli.options import check_table_options, selection_options, table_options
+from gossiper_tools.tablediff.cli.options import StrictCommand, check_table_options, selection_options, table_options
 from gossiper_tools.tablediff.cli.output import choose_exit_status, report_table_error, show_progress
 from gossiper_tools.tablediff.cli.process import redact_arguments
+from gossiper_tools.tablediff.preview import SCRIPT_HEADER
 from gossiper_tools.tablediff.sync import RepairRun, TableRepair, format_counts
 from gossiper_tools.tablediff.values import escape_controls
 from peerkit.cli import escape_lines, format_json_line, output_option
@@ -26,6 +27,8 @@ _SQL_PREVIEW_LINES: Final = 15
 _SQL_PREVIEW_WIDTH: Final = 500
 #: The permissions of a new script, which contains the values of rows.
 _SQL_FILE_MODE: Final = 0o600
+#: The number of bytes at the start of a file in which the header of a script is expected.
+_SQL_HEADER_BYTES_MAX: Final = 8_192
 _EPILOG: Final = """\b
 Exit status:
   0    all rows are now equal
@@ -42,7 +45,7 @@ Examples:
 """
 
 
-@click.command("repair", epilog=_EPILOG, short_help="Make tables equal.")
+@click.command("repair", cls=StrictCommand, epilog=_EPILOG, short_help="Make tables equal.")
 @table_options
 @click.option(
     "--source",
@@ -70,6 +73,7 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
         raise click.UsageError("--sql cannot be combined with --apply, because it is only for dry runs.")
     if output == "json" and str(sql) == "-":
         raise click.UsageError("--sql - cannot be combined with --output json; write the SQL to a file.")
+    _check_script_path(sql)
     # Buffer the SQL in a temporary file, so that a failure cannot leave a partial script that looks complete, and so
     # that the SQL does not interleave with the progress bar.
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as statements:
@@ -88,11 +92,21 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
     return choose_exit_status(len(results), len(failures), has_differences=any(result.remaining for result in results))
 
 
+def _check_script_path(path: Path | None) -> None:
+    """Raise ``click.UsageError`` if the script would replace anything but an earlier script, such as a database."""
+    if path is not None and str(path) != "-" and path.is_file():
+        with path.open("rb") as file:
+            start = file.read(_SQL_HEADER_BYTES_MAX)
+        if start and not SCRIPT_HEADER.match(start):
+            raise click.UsageError(f"--sql would overwrite {path}, which is not the script of an earlier dry run")
+
+
 def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
     statements.seek(0)
     if str(path) == "-" and sys.stdout.isatty():
         sys.stdout.writelines(map(escape_lines, statements))  # Values are already escaped, but names cannot be.
     elif path is not None:
+        _check_script_path(path)  # The file may have been created or filled during the comparison.
         if str(path) != "-" and not path.exists():
             path.touch(_SQL_FILE_MODE)
         with click.open_file(str(path), "w", encoding="utf-8") as sql_file:

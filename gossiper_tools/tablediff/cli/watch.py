@@ -17,7 +17,7 @@ import click
 
 from gossiper_tools.tablediff.api import Comparison, compare_table
 from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
-from gossiper_tools.tablediff.cli.options import parse_name, selection_options, throttle_option
+from gossiper_tools.tablediff.cli.options import StrictCommand, parse_name, selection_options, throttle_option
 from gossiper_tools.tablediff.cli.output import EXIT_DIFFERENT, EXIT_PARTIAL, format_summary, summarize_as_dict
 from gossiper_tools.tablediff.cli.process import get_termination_signals, redact_arguments
 from gossiper_tools.tablediff.cli.webhook import Webhook
@@ -96,7 +96,7 @@ def parse_address(text: str) -> tuple[str, int]:
     return host or "127.0.0.1", int(port)
 
 
-@click.command("watch", epilog=_EPILOG)
+@click.command("watch", cls=StrictCommand, epilog=_EPILOG)
 @click.option(
     "--table",
     "tables",

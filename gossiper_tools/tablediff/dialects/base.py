@@ -6,7 +6,7 @@ Comparison queries return only counts, digests and keys. Column values are fetch
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Hashable, Iterator, Sequence
 from functools import cached_property
 from typing import Any, Final, Self
 from weakref import WeakSet
@@ -116,6 +116,10 @@ class Database(ABC):
     @abstractmethod
     def describe(self, name: TableName) -> Table:
         """Return the columns and unique keys of a table."""
+
+    @abstractmethod
+    def locate(self, table: Table) -> tuple[Hashable, Hashable]:
+        """Return IDs for this database and for ``table`` within it, which do not depend on the URL or the user."""
 
     def resolve(self, text: str) -> TableName:
         """Return the table that the user means by ``text``, which may be quoted or schema-qualified.

@@ -71,7 +71,9 @@ def test_chosen_key_is_checked(new_database: NewDatabase, kind: str) -> None:
         repair(a, b, table="v", key=["code"], **APPLY)
     with pytest.raises(TableRejectedError, match="--key"):
         repair(a, b, table="t", **APPLY)
-    assert repair(a, b, table=("v", "t"), key=["code"], **APPLY).completed
+    assert repair(a, b, table="t", key=["code"], **APPLY).completed
+    # On a server, a and b are two schemas of one database, within which a view cannot be the source.
+    assert repair(a, new_database("sqlite", *schema), table=("v", "t"), key=["code"], **APPLY).inserted == 2
     for row, problem in (("('a', 1)", "unique"), ("(null, 1)", "NULL")):
         run_sql(b, f"insert into t values {row}")
         with pytest.raises(TableRejectedError, match=problem):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -387,6 +387,12 @@ class Mysql(Server):
             f"select table_name t, {columns} from information_schema.{view} where table_schema = %s and table_name = %s"
         )
         return [row[1:] for row in self.execute(f"{query} {suffix}", (name.schema, name.name)) if row[0] == name.name]
+
+    def locate(self, table: Table) -> tuple[Hashable, Hashable]:
+        """Identify the whole server, because a view can read any of its schemas."""
+        # Containers can have the same settings. The high bits of uuid_short() add the server's ID and start time.
+        (server,) = self.execute("select @@hostname h, @@port p, @@datadir d, uuid_short() >> 24 s")
+        return tuple(server), table.name
 
     def describe(self, name: TableName) -> Table:
         """Return the columns and unique keys of a table.

@@ -8,7 +8,7 @@ their owner could define (compare CVE-2018-1058).
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -304,6 +304,13 @@ class Postgresql(Server):
                     or lower(nspname::text collate "default") = lower($3))
             order by array_position($2::text[], nspname::text)"""
         return [TableName(*row) for row in self.execute(query, (name, [] if schema else self.search_path, schema))]
+
+    def locate(self, table: Table) -> tuple[Hashable, Hashable]:
+        """Identify the server by the microsecond of its start, and a partition by its root, which shows its rows."""
+        query = """select extract(epoch from pg_postmaster_start_time())::text || current_database()::text d,
+            coalesce(pg_partition_root($1::regclass), $1::regclass)::oid t"""
+        ((database, root),) = self.execute(query, (table.sql_name,))
+        return database, root
 
     def describe(self, name: TableName) -> Table:
         """Return the columns and unique keys of a table.

@@ -10,7 +10,7 @@ import marshal
 import sqlite3
 import threading
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -77,6 +77,8 @@ class Sqlite(Database):
     def __init__(self, path: Path, display_name: str, *, writable: bool) -> None:
         self.display_name = display_name
         self.uri = f"file:{url_quote(bytes(path.absolute()))}"
+        status = path.stat()
+        self._file_id = (status.st_dev, status.st_ino)
         self._segment_digests = b""
         self._connection = self._open_connection("rw" if writable else "ro")
         self._join_connection: sqlite3.Connection | None = None
@@ -183,6 +185,10 @@ class Sqlite(Database):
             for (table,) in rows
             if table.casefold() == name.casefold() and schema in (None, "main")
         ]
+
+    def locate(self, table: Table) -> tuple[Hashable, Hashable]:
+        """Identify the file by its inode, which all links to it share."""
+        return self._file_id, table.name
 
     def describe(self, name: TableName) -> Table:
         """Return the columns and unique keys of a table.
