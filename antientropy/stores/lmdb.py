@@ -31,7 +31,7 @@ from antientropy.stores.lmdb_files import (
     Databases,
     LmdbReader,
     check_data_file,
-    decode_row,
+    decode_verified_row,
     is_intact,
     lock_directory,
     open_databases,
@@ -167,6 +167,9 @@ class LmdbTransaction:
 
 class LmdbRowStore(RowStore):
     """A durable, thread-safe :class:`~antientropy.RowStore` that keeps its rows in an LMDB environment.
+
+    Every read verifies its rows against their digests, and raises :class:`~antientropy.errors.StoreCorruptError` for a
+    damaged one. Otherwise a caller could write it to other replicas, where it would get a valid digest.
 
     Only the process that opened the store may use it, so a daemon must open it after its last fork. Once the store is
     closed, its methods raise :class:`~antientropy.errors.StoreClosedError`.
@@ -376,12 +379,13 @@ class LmdbRowStore(RowStore):
         """
         if len(keys) > ROWS_PER_READ_MAX:
             raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
+        rows: list[Row | None] = []
         with self._read_transaction() as transaction:
-            records = [
-                transaction.get(TOKEN.pack(hashing.token_of(key)) + key) if 0 < len(key) <= KEY_BYTES_MAX else None
-                for key in keys
-            ]
-        return [None if data is None else decode_row(key, data) for key, data in zip(keys, records, strict=True)]
+            for key in keys:
+                db_key = TOKEN.pack(hashing.token_of(key)) + key
+                record = transaction.get(db_key) if 0 < len(key) <= KEY_BYTES_MAX else None
+                rows.append(None if record is None else decode_verified_row(self.path, db_key, record))
+        return rows
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
         """Look up the version that a new write to each key must exceed in order to be stored.
@@ -436,7 +440,7 @@ class LmdbRowStore(RowStore):
                 db_key = cursor.key()
                 if TOKEN.unpack_from(db_key)[0] > scan_range.last:
                     break
-                page.append(decode_row(bytes(db_key[TOKEN.size :]), cursor.value()))
+                page.append(decode_verified_row(self.path, db_key, cursor.value()))
                 has_entry = cursor.next()
         return page
 

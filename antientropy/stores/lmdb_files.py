@@ -409,24 +409,24 @@ class LmdbReader(RowReader):
                 yield cursor
 
 
-def decode_row(key: bytes, record: bytes | memoryview) -> Row:
-    """Decode a stored record without verifying its digest."""
-    version, flags, _ = ROW_HEADER.unpack_from(record)
-    return Row(key, version, bytes(record[ROW_HEADER.size :]), bool(flags & TOMBSTONE_FLAG))
+def _decode_intact_row(db_key: bytes, record: bytes) -> Row | None:
+    """Return the row of a record, or None unless it matches its digest and is stored under the token of its key."""
+    if len(record) < ROW_HEADER.size or len(db_key) <= TOKEN.size:
+        return None
+    version, flags, digest = ROW_HEADER.unpack_from(record)
+    row = Row(db_key[TOKEN.size :], version, record[ROW_HEADER.size :], bool(flags & TOMBSTONE_FLAG))
+    return row if row.digest == digest and row.token == TOKEN.unpack_from(db_key)[0] else None
 
 
 def is_intact(db_key: bytes, record: bytes) -> bool:
-    """Return True if a record matches its digest and is stored under the token of its key."""
-    if len(record) < ROW_HEADER.size or len(db_key) <= TOKEN.size:
-        return False
-    row = decode_row(db_key[TOKEN.size :], record)
-    return bool(row.digest == ROW_HEADER.unpack_from(record)[2] and row.token == TOKEN.unpack_from(db_key)[0])
+    """Return True if a record is not damaged."""
+    return _decode_intact_row(db_key, record) is not None
 
 
 def decode_verified_row(path: Path, db_key: bytes, record: bytes) -> Row:
     """Decode a stored record, raising ``StoreCorruptError`` if it does not match its digest."""
-    if is_intact(db_key, record):
-        return decode_row(db_key[TOKEN.size :], record)
+    if (row := _decode_intact_row(db_key, record)) is not None:
+        return row
     token = TOKEN.unpack_from(db_key)[0]
     raise StoreCorruptError(
         f"{path}: the row at token {token} does not match its digest; scrub this replica, or {REBUILD_ADVICE}"

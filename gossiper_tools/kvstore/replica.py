@@ -127,7 +127,7 @@ class LocalReplica:
             BootstrappingError: This replica is missing rows.
         """
         await self._bootstrap.check_readable()
-        with _translate_store_errors("read failed"):
+        with self._translate_store_errors("read failed"):
             return self._store.versions_to_exceed(keys)
 
     async def read_rows(self, keys: Sequence[bytes]) -> Sequence[Row | None]:
@@ -140,7 +140,7 @@ class LocalReplica:
         await self._bootstrap.check_readable()
         rows: list[Row | None] = []
         size_bytes = 0
-        with _translate_store_errors("read failed"):
+        with self._translate_store_errors("read failed"):
             while len(rows) < len(keys) and size_bytes < RESPONSE_BYTES_MAX:
                 chunk = self._store.get_many(keys[len(rows) : len(rows) + _READ_SLICE_ROWS])
                 size_bytes += sum(len(row.value) for row in chunk if row is not None)
@@ -162,7 +162,7 @@ class LocalReplica:
         size_bytes = 0
         while len(rows) < rows_max:
             limit = min(SCAN_SLICE_ROWS, rows_max - len(rows))
-            with _translate_store_errors("read failed"):
+            with self._translate_store_errors("read failed"):
                 chunk = self._store.scan(after_key=after_key or None, limit=limit)
             for row in chunk:
                 rows.append(row)
@@ -189,7 +189,7 @@ class LocalReplica:
         if self._is_closed:
             raise StoppingError("the node is shutting down")
         if is_read_repair:
-            with _translate_store_errors("write failed"):
+            with self._translate_store_errors("write failed"):
                 if not await asyncio.to_thread(self._store.apply_read_repair, rows):
                     raise TooOldError(_TOO_OLD_MESSAGE)
         else:
@@ -240,11 +240,12 @@ class LocalReplica:
         """The reason why writes to disk are failing, or an empty string if the disk is healthy."""
         return self._disk_error if asyncio.get_running_loop().time() < self._healthy_at else ""
 
-
-@contextmanager
-def _translate_store_errors(prefix: str) -> Iterator[None]:
-    """Translate store errors into StorageError, with ``prefix`` at the start of the message."""
-    try:
-        yield
-    except StoreError as error:
-        raise StorageError(f"{prefix}: {error}") from None
+    @contextmanager
+    def _translate_store_errors(self, prefix: str) -> Iterator[None]:
+        """Translate store errors into StorageError, with ``prefix`` at the start of the message."""
+        try:
+            yield
+        except StoreError as error:
+            # Clients never see the failure if the other replicas form a quorum.
+            self._log_limiter.log(_log, logging.ERROR, prefix, "%s: %s", prefix, error)
+            raise StorageError(f"{prefix}: {error}") from None

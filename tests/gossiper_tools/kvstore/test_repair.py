@@ -14,8 +14,9 @@ from kv_nodes import InProcessNodes, create_client, wait_until
 from antientropy.core.rows import Row
 from antientropy.errors import ServiceStoppedError
 from antientropy.repair.models import RepairState, RepairUpdate
-from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
 from gossiper_tools.kvstore.config import KEYSPACE
+from gossiper_tools.kvstore.errors import StorageError
 from gossiper_tools.kvstore.versions import version_at
 
 
@@ -51,6 +52,33 @@ async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProc
     async with create_client(second) as client:
         await client.put(b"written", b"")
         assert (await run_repair(first)).state is RepairState.COMPLETED
+
+
+async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
+    nodes: InProcessNodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster = await nodes.start_cluster("1", "2", "3", repair_period_seconds=0.0)
+    # A damaged row has another digest, so about half of these would win against their intact copies.
+    rows = {b"account %d" % number: b"balance=1000" for number in range(20)}
+    async with create_client(cluster[0]) as client:
+        await client.write([Mutation(key, value) for key, value in rows.items()])
+    await wait_until(lambda: all(node.store.row_count == len(rows) for node in cluster))
+    with (nodes.directory / "1" / "rows" / "data.mdb").open("r+b") as file:
+        damaged = file.read().replace(b"balance=1000", b"balance=9000")
+        file.seek(0)
+        file.write(damaged)
+
+    async with create_client(cluster[0]) as client:
+        for key, value in rows.items():
+            row = await client.get(key)
+            assert row is not None
+            assert row.value == value
+        assert {row.key: row.value async for row in client.scan()} == rows
+        with pytest.raises(StorageError):
+            await client.get(b"account 0", consistency=Consistency.LOCAL)
+    for node in cluster[1:]:
+        assert {row.key: row.value for row in node.store.scan()} == rows
+    assert "digest" in caplog.text
 
 
 async def test_node_stops_cleanly_during_a_repair(nodes: InProcessNodes) -> None:
