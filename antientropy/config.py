@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -9,6 +10,7 @@ from pathlib import Path
 
 from antientropy.errors import ConfigError
 from antientropy.limits import SCRUB_PERIOD_SECONDS
+from peerkit.settings import find_type_errors
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
 from peerkit.tls.identity import find_role_errors
 
@@ -89,6 +91,11 @@ class RepairConfig:
             raise ConfigError([f"tls: {error}"]) from None
 
     def __post_init__(self) -> None:
+        if problems := find_type_errors(self):
+            raise ConfigError(problems)
+        for name in ("data_dir", "tls"):
+            if (path := getattr(self, name)) is not None:
+                object.__setattr__(self, name, Path(path))
         problems = [
             f"{name} must be greater than 0, got {getattr(self, name)}"
             for name in ("rpc_timeout_seconds", "purge_interval_seconds")
@@ -103,6 +110,8 @@ class RepairConfig:
             problems.append(
                 f"bytes_per_second must be greater than 0, or None for no limit, got {self.bytes_per_second}"
             )
+        if self.version_at is not None and not isinstance(version := self.version_at(time.time()), int):
+            problems.append(f"version_at must return an integer, got {version!r}")
         problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
         if problems:
             raise ConfigError(problems)

@@ -236,6 +236,7 @@ _FIELD_TYPES: Final[dict[Any, _FieldType]] = {
     ),
 }
 _FIELD_TYPES[Mapping[str, str]] = _FIELD_TYPES[tuple[tuple[str, str], ...]]
+_FIELD_TYPES[Callable] = _FieldType("a function", callable)
 _FIELD_TYPES[Mapping[str, object]] = _FieldType("a table", lambda value: isinstance(value, dict))
 
 
@@ -246,7 +247,8 @@ def _get_union_members(hint: Any) -> list[Any]:
 
 
 def _get_field_types(hint: Any) -> list[_FieldType]:
-    return [_FIELD_TYPES[member] for member in _get_union_members(hint)]
+    members = _get_union_members(hint)
+    return [_FIELD_TYPES[Callable if typing.get_origin(member) is Callable else member] for member in members]
 
 
 def _describe_types(field_types: list[_FieldType]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import re
 import threading
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -958,6 +960,20 @@ def test_fixed_membership_rejects_invalid_endpoints(local: str, others: list[str
 def test_fixed_membership_contains_local_node_and_peers() -> None:
     (replicated_range,) = FixedMembership("db1:1", iter(["[::1]:7100", "db1:1", "10.0.0.1:65535"])).ranges("kv")
     assert replicated_range.replicas == ("10.0.0.1:65535", "[::1]:7100", "db1:1")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("rpc_timeout_seconds", math.inf), ("version_at", lambda seconds: seconds * 1e3), ("version_time", 1)],
+)
+def test_config_rejects_a_value_that_would_fail_during_a_repair(name: str, value: Any) -> None:
+    with pytest.raises(ConfigError, match=name):
+        RepairConfig(**{name: value})
+
+
+def test_config_accepts_a_directory_as_a_string(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"data_dir": str(tmp_path)}
+    assert RepairConfig(**settings).data_dir == tmp_path
 
 
 def test_config_reports_all_invalid_settings_together() -> None:
