@@ -16,6 +16,7 @@ import pytest
 
 from benchmarks import detection, micro, process_cluster, processes, spread
 from benchmarks.common import ROOT, print_result, read_cpu_seconds
+from benchmarks.members import imitate_cassandra
 from benchmarks.peers import __main__ as peers
 from gossiper.testing import run as run_virtual
 
@@ -105,9 +106,9 @@ def test_node_bootstraps_after_losing_its_rows() -> None:
 
 
 def test_rumours_are_faster_than_digests() -> None:
-    rumours, digests = (
-        run_virtual(spread.measure(12, 3, **spread.VARIANTS[variant]))[0] for variant in ("gossiper", "Cassandra-style")
-    )
+    rumours = run_virtual(spread.measure(12, 3))[0]
+    with imitate_cassandra("Cassandra-style"):
+        digests = run_virtual(spread.measure(12, 3, **spread.VARIANTS["Cassandra-style"]))[0]
     assert max(rumours) < 0.2 < min(digests) < 10
 
 
