@@ -328,7 +328,7 @@ class GossipEngine:
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
         """Queue rumours for what has changed, and adapt the digest exchanges and the heartbeat stream to it."""
         verdicts, self.state.changed_verdicts = self.state.changed_verdicts, {}
-        source, hops = _get_origin(event)
+        source, rumour = _get_origin(event)
         is_poll = source == self.schedule.polled_peer and isinstance(getattr(event, "request", None), GossipDigestSyn)
         if is_poll and isinstance(event, ReplyReceived):
             has_news = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
@@ -337,14 +337,14 @@ class GossipEngine:
                 has_news=has_news or not self.is_introduced, deadline_fraction=event.deadline_fraction
             )
         # A change that arrives as a rumour has probably reached the other members too.
-        if self._digests.has_found_difference or ((changes or verdicts) and not hops):
+        if self._digests.has_found_difference or ((changes or verdicts) and rumour is None):
             self._digests.has_found_difference = False
             self.schedule.record_difference()
         if self.stopped or not (changes or verdicts or is_poll):
             return []
         if not isinstance(event, LeaveRequested):
             skips_joins = is_poll or not self._may_watch
-            self._rumours.queue_changes(changes, verdicts, source=source, hops=hops, skips_joins=skips_joins)
+            self._rumours.queue_changes(changes, verdicts, source=source, received=rumour, skips_joins=skips_joins)
         return self.monitors.replace_lost_watch() if self._may_watch else []
 
     @property
@@ -581,7 +581,10 @@ class GossipEngine:
             self.state.request_probe(slot)
 
     def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
-        return self.state.apply(push.states, push.sender.endpoint, solicited=False)
+        updated_count = self.state.apply(push.states, push.sender.endpoint, solicited=False)
+        if any(state.from_version and not self.state.is_known(state) for state in push.states):
+            self.schedule.record_difference()  # An earlier delta is missing.
+        return updated_count
 
     def _address_to_receiver(self, effect: Effect) -> Effect:
         """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
@@ -870,9 +873,9 @@ class GossipEngine:
         self.monitors.seeds = frozenset((*seeds, *replied_peers))
 
 
-def _get_origin(event: EngineEvent) -> tuple[str, int]:
-    """Return the sender and hop count of the message behind ``event``. The count is 0 unless it is a rumour."""
+def _get_origin(event: EngineEvent) -> tuple[str, Rumour | None]:
+    """Return the sender of the message behind ``event``, and the message itself if it is a rumour."""
     if isinstance(event, RequestReceived):
         request = event.request
-        return request.sender.endpoint, request.hops if isinstance(request, Rumour) else 0
-    return (event.peer, 0) if isinstance(event, ReplyReceived) else ("", 0)
+        return request.sender.endpoint, request if isinstance(request, Rumour) else None
+    return (event.peer, None) if isinstance(event, ReplyReceived) else ("", None)

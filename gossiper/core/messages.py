@@ -220,14 +220,13 @@ class EndpointState:
         return next((value.value for name, value in self.values if name == key and not value.deleted), None)
 
 
-def is_within_state_limits(values: Mapping[str, VersionedValue], states_version: int) -> bool:
-    """Return True if peers accept ``values`` as the state of one endpoint, complete up to ``states_version``."""
+def is_within_state_limits(values: Mapping[str, VersionedValue]) -> bool:
+    """Return True if peers accept ``values`` as the state of one endpoint."""
     total_bytes = metadata_bytes = 0
     for key, value in values.items():
         size_bytes = len(key) + len(value.value.encode())
         total_bytes += size_bytes
-        # A value that arrived ahead of a gap may have taken the place of one whose deletion is still missing.
-        if key not in MANAGED_KEYS and not value.deleted and value.version <= states_version:
+        if key not in MANAGED_KEYS and not value.deleted:
             metadata_bytes += size_bytes
     return (
         len(values) <= STATES_PER_ENDPOINT_MAX

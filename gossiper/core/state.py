@@ -6,9 +6,8 @@ These invariants hold before and after every method:
    ``states_version`` and the version of each value. Messages may be duplicated or reordered.
 2. Only the owner writes. This module never creates a value for another endpoint, and no message modifies the local
    slot. The local node refutes false claims about itself by starting a new generation (see ``identity.local``).
-3. There are no gaps. All values up to ``states_version`` are known. A value that arrives ahead of its predecessors is
-   stored, but ``states_version`` does not advance, so the next digest exchange requests the rest. STATUS and the other
-   managed keys are only accepted without a gap, so that digests reveal to the owner anything that it never published.
+3. There are no gaps. All values up to ``states_version`` are known, and no later ones. A delta that arrives ahead of
+   its predecessors changes no value, so every state is one that its owner had. A digest exchange fetches the rest.
 4. Deleted values stay deleted. An unknown key is only accepted with a version above ``states_version``.
 5. ALIVE means that the endpoint itself replied to a probe in its current generation, from this node or from another
    member. Members share that knowledge as a *verdict*, a counter that each admission makes odd and each conviction
@@ -22,10 +21,9 @@ These invariants hold before and after every method:
 10. A host id belongs to one endpoint. If two claimants have replied to probes, the higher (generation, endpoint) pair
     wins on every node. An endpoint that has never replied cannot take a host id from another.
 11. A node that left or was removed is forgotten at the time given in its STATUS, and that generation cannot return.
-12. With ``signatures``, the values and generations of peers are only accepted as their owners signed them. A signature
-    covers the full state, so a value is not accepted until all earlier values have arrived. A state whose signer has
-    been revoked or has expired is *outdated*. It is accepted only as the first state of a member that this node
-    learned of at startup, so that a newcomer counts the same members as everybody else.
+12. With ``signatures``, the values and generations of peers are only accepted as their owners signed them. A state
+    whose signer has been revoked or has expired is *outdated*. It is accepted only as the first state of a member that
+    this node learned of at startup, so that a newcomer counts the same members as everybody else.
 
 Sources: Cassandra's ``Gossiper.applyStateLocally``, ``handleMajorStateChange``, ``markAlive``, ``convict``.
 """
@@ -44,7 +42,6 @@ from gossiper.core.application_states import (
     GONE_EXPIRE_SECONDS,
     GONE_STATUSES,
     JOINED_STATUSES,
-    MANAGED_KEYS,
     ApplicationState,
     Status,
     parse_expiry_ms,
@@ -229,7 +226,7 @@ class ClusterState:
         self._change_states(slot, states, old)
         self._sign_local_state()
         # Deleted keys must not use up the limits, so the oldest tombstones give way.
-        while not is_within_state_limits(table.states[slot], version) and (
+        while not is_within_state_limits(table.states[slot]) and (
             versions := [value.version for value in table.states[slot].values() if value.deleted]
         ):
             self.purge_tombstones(min(versions))
@@ -345,7 +342,7 @@ class ClusterState:
             self.rejected[reason] += 1
             return False
         if self.signatures is not None:
-            if self._is_known(state):
+            if self.is_known(state):
                 # Nothing is verified, so only the heartbeat and the verdict may be used.
                 state = replace(state, values=(), gc_version=0, reset=False)
             elif not self._is_authentic(state, self.signatures, is_saved=is_saved):
@@ -390,7 +387,7 @@ class ClusterState:
             return "expired"
         return None
 
-    def _is_known(self, state: EndpointState) -> bool:
+    def is_known(self, state: EndpointState) -> bool:
         """Return True if ``state`` is not newer than the one that this node has for its endpoint."""
         slot = self.table.find_slot(state.endpoint)
         if slot is None:
@@ -521,8 +518,8 @@ class ClusterState:
         if gc_version <= full_state.states_version:
             # The owner has purged these tombstones, and everything up to that version is known (invariant 4).
             states = {key: v for key, v in states.items() if not (v.deleted and v.version <= gc_version)}
-        if states != old_states and not is_within_state_limits(states, full_state.states_version):
-            # Deltas with gaps have added keys without removing others. Peers would reject the relayed state.
+        if states != old_states and not is_within_state_limits(states):
+            # Each delta was within the limits, but their sum is not. Peers would reject the relayed state.
             self.rejected["too_large"] += 1
             return False
         old = self._get_notified_view(slot)
@@ -1042,14 +1039,9 @@ def merge_delta(values: dict[str, VersionedValue], known_version: int, state: En
     )
     if state.reset and known_version < complete_version:
         delta_keys = {key for key, _ in state.values}
-        values = {key: value for key, value in values.items() if key in delta_keys or value.version > complete_version}
-    new_values = {
-        key: value
-        for key, value in state.values
-        if value.version > known_version
-        and (value.version <= complete_version or key not in MANAGED_KEYS)
-        and (key not in values or value.version > values[key].version)
-    }
+        values = {key: value for key, value in values.items() if key in delta_keys}
+    # Values beyond a gap would be mixed with the older ones that the missing delta replaces or deletes.
+    new_values = {key: value for key, value in state.values if known_version < value.version <= complete_version}
     return replace(
         state, from_version=0, states_version=complete_version, values=tuple({**values, **new_values}.items())
     )

@@ -646,7 +646,7 @@ def _decode_values(wire: gossip_pb2.EndpointState) -> tuple[_Values, int]:
             reject("invalid_field", f"version of {key} of {endpoint} must be above {from_version}, got {version}")
         latest_version = max(latest_version, version)
         values[key] = VersionedValue(version, value, deleted, check_number("expires_at_ms", item.expires_at_ms))
-    if not is_within_state_limits(values, wire.states_version):
+    if not is_within_state_limits(values):
         reject(
             "too_large",
             f"the state of {endpoint} has more than {limits.METADATA_BYTES_MAX} bytes of metadata, or more than "

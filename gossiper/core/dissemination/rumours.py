@@ -16,7 +16,7 @@ Source: rumour mongering of Demers et al., "Epidemic algorithms for replicated d
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -121,6 +121,8 @@ class Rumours:
         self._queue: dict[Update, _Rumour] = {}
         self._user_event_queue: dict[Update, _Rumour] = {}
         self._join_queue: dict[Update, _Rumour] = {}
+        self._pushed_version = 0
+        """The local ``states_version`` at the last rumour about a local change that was not urgent."""
         self._next_message_at = 0.0
         self._next_joins_at = 0.0
         self._push_budget = _TokenBucket(PUSHES_PER_SECOND_MAX, PUSHES_PER_SECOND_MAX)
@@ -129,18 +131,26 @@ class Rumours:
     # -- queueing ----------------------------------------------------------------------------------------------------
 
     def queue_changes(
-        self, events: Iterable[Event], verdicts: Iterable[str], *, source: str, hops: int, skips_joins: bool = False
+        self,
+        events: Iterable[Event],
+        verdicts: Iterable[str],
+        *,
+        source: str,
+        received: Rumour | None,
+        skips_joins: bool,
     ) -> None:
         """Queue rumours for the changes in ``events`` and the endpoints in ``verdicts``, which came from ``source``.
 
-        ``hops`` is 0 unless the changes arrived as a rumour. ``skips_joins`` is True while this node is joining.
+        ``received`` is the rumour that brought the changes, if any. ``skips_joins`` is True while this node is joining.
         """
+        hops = 0 if received is None else received.hops
+        base_versions = {} if received is None else {state.endpoint: state.from_version for state in received.states}
         table, rumours = self._state.table, dict[str, _Rumour]()
         observers: dict[str, tuple[str, ...]] = {}
         for event in events:
             if isinstance(event, EndpointDead):
                 observers[event.endpoint] = event.observers
-            elif (change := self._describe_change(event, hops)) is not None:
+            elif (change := self._describe_change(event, base_versions)) is not None:
                 endpoint, rumour = change
                 rumour.known_by = {source, endpoint}
                 _add_rumour(rumours, endpoint, rumour)
@@ -162,15 +172,19 @@ class Rumours:
             if not rumour.is_join or ((hops or endpoint == source) and not (skips_joins or self._health.is_overloaded)):
                 self._enqueue(endpoint, rumour, hops)
 
-    def _describe_change(self, event: Event, hops: int) -> tuple[str, _Rumour] | None:
+    def _describe_change(self, event: Event, base_versions: Mapping[str, int]) -> tuple[str, _Rumour] | None:
         match event:
-            case StateChanged(endpoint, old, _, keys):
+            case StateChanged(endpoint, old, new, keys):
+                # A receiver ignores a delta that follows a gap, so an urgent change is sent with the full state.
                 if not URGENT_KEYS.isdisjoint(keys):
-                    # An urgent key is only accepted without a gap, so send the full state with it.
                     return endpoint, _Rumour(is_urgent=True)
-                is_local_change = endpoint == self._state.endpoint and not self._quiet_keys.issuperset(keys)
-                if (hops or is_local_change) and self._acquire_non_urgent_token():
-                    return endpoint, _Rumour(old.states_version)
+                # Any other delta starts where the last rumour ended, and so includes the quiet changes since then.
+                if endpoint == self._state.endpoint:
+                    if not self._quiet_keys.issuperset(keys) and self._acquire_non_urgent_token():
+                        base_version, self._pushed_version = self._pushed_version, new.states_version
+                        return endpoint, _Rumour(min(base_version, old.states_version))
+                elif endpoint in base_versions and self._acquire_non_urgent_token():
+                    return endpoint, _Rumour(base_versions[endpoint])
             case EndpointJoined(endpoint) | EndpointRestarted(endpoint) | EndpointReplaced(endpoint):
                 return endpoint, _Rumour(is_urgent=True, is_join=True)
             case EndpointLeft(endpoint) | EndpointRemoved(endpoint):

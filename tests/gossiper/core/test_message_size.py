@@ -24,7 +24,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.versions import Now, version_of
 from gossiper.errors import JoinError
-from gossiper.limits import ENDPOINT_STATES_BYTES_MAX, METADATA_BYTES_MAX, STATES_BYTES_MAX
+from gossiper.limits import METADATA_BYTES_MAX, STATES_BYTES_MAX
 
 A, B = "10.0.0.0:7000", "10.0.0.1:7000"
 OWNERS: Final = tuple(f"10.0.1.{n}:7000" for n in range(40))
@@ -160,12 +160,3 @@ def test_delta_that_would_exceed_the_metadata_limit_changes_nothing(cluster: Clu
     before = cluster.get_view(A)
     deliver(cluster, make_state(OWNERS[0], 2, from_tick=1, more=""))
     assert cluster.get_view(A) == before
-
-
-def test_deltas_with_gaps_may_exceed_the_metadata_limit_but_not_the_total(cluster: Cluster) -> None:
-    # The owner has deleted "data" in tick 2, and replaces its only key in every later tick.
-    for tick in range(3, 8):
-        deliver(cluster, make_state(OWNERS[0], tick, from_tick=tick - 1, **{f"key{tick}": FULL}))
-    metadata = cluster.get_view(A)[OWNERS[0]][2]
-    assert "key3" in metadata
-    assert sum(len(key + value) for key, value in metadata.items()) <= ENDPOINT_STATES_BYTES_MAX

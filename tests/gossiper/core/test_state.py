@@ -183,7 +183,7 @@ def test_pushed_value_does_not_hide_missing_value() -> None:
     state.apply([owner.build_delta(owner.list_versions()[-2])], OWNER)
     slot = state.table.find_slot(OWNER)
     assert slot is not None
-    assert set(state.table.states[slot]) == {"STATUS", "b"}
+    assert set(state.table.states[slot]) == {"STATUS"}
     assert int(state.table.states_version[slot]) == known_version, (
         "receiving 'b' must not advance the version while 'a' is missing"
     )

@@ -64,15 +64,7 @@ def list_probe_candidates(node: StateDriver) -> list[str]:
 # -- merge -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("version", "expected"), [(29, "first"), (30, "first"), (31, "second")])
-def test_a_value_beyond_a_gap_is_replaced_only_by_a_newer_one(node: StateDriver, version: int, expected: str) -> None:
-    node.apply(A, {"other": "x"})
-    node.apply(A, {"key": "first"}, 30, from_version=20)
-    assert node.apply(A, {"key": "second"}, version, from_version=20) == (expected == "second")
-    assert (node.view().get("key"), node.view().states_version) == (expected, 10)
-
-
-def test_deltas_converge_to_the_newest_values_in_any_order() -> None:
+def test_deltas_in_any_order_yield_only_states_that_the_owner_had() -> None:
     history: list[dict[str, str | VersionedValue]] = [
         {"a": "1", "b": "1"},
         {"a": "2"},
@@ -80,12 +72,12 @@ def test_deltas_converge_to_the_newest_values_in_any_order() -> None:
         {"a": "4"},
     ]
     deltas = [build_delta(A, values, 10 * (i + 1), from_version=10 * i) for i, values in enumerate(history)]
+    owner_states = [{key: value for delta in deltas[:count] for key, value in delta.values} for count in range(5)]
     for order in itertools.permutations(deltas):
-        node, newest = StateDriver(), dict[str, VersionedValue]()
+        node = StateDriver()
         for delta in order:
             node.state.apply([delta], B)
-            newest |= {key: new for key, new in delta.values if key not in newest or new.version > newest[key].version}
-            assert dict(node.export().values) == newest
+            assert dict(node.export().values) == owner_states[node.view().states_version // 10]
 
 
 @pytest.mark.parametrize(("version", "is_accepted"), [(9, False), (10, False), (11, True)])
@@ -97,18 +89,18 @@ def test_an_unknown_key_needs_a_version_above_the_watermark(node: StateDriver, v
 
 
 @pytest.mark.parametrize(("from_version", "is_complete"), [(9, True), (10, True), (11, False)])
-def test_managed_keys_wait_until_there_is_no_gap(node: StateDriver, from_version: int, is_complete: bool) -> None:
+def test_values_wait_until_there_is_no_gap(node: StateDriver, from_version: int, is_complete: bool) -> None:
     node.apply(A, {"other": "x"})
     node.apply(A, {"STATUS": "NORMAL", "key": "value"}, 20, from_version=from_version)
     view = node.view()
-    assert view.get("key") == "value"
+    assert view.get("key") == ("value" if is_complete else None)
     assert (view.status, view.states_version) == (("NORMAL", 20) if is_complete else ("", 10))
 
 
 @pytest.mark.parametrize(("from_version", "expected"), [(0, 10), (1, 0)])
 def test_a_first_delta_is_complete_only_from_version_zero(node: StateDriver, from_version: int, expected: int) -> None:
     node.apply(A, {"key": VersionedValue(1, "x")}, from_version=from_version)
-    assert (node.view().states_version, node.view().get("key")) == (expected, "x")
+    assert (node.view().states_version, node.view().get("key")) == (expected, "x" if expected else None)
 
 
 def test_an_older_generation_and_a_duplicate_change_nothing(node: StateDriver) -> None:
@@ -141,11 +133,11 @@ def test_the_sender_of_each_heartbeat_is_recorded(node: StateDriver) -> None:
         assert node.table.received_from[node.slot()] == expected
 
 
-def test_deltas_with_gaps_cannot_grow_a_state_beyond_what_peers_accept(node: StateDriver) -> None:
+def test_deltas_cannot_grow_a_state_beyond_what_peers_accept(node: StateDriver) -> None:
     node.add_member(A)
     for version, updated_count in ((30, 1), (40, 0)):
         values: dict[str, str | VersionedValue] = {f"job{version}.{n}": "running" for n in range(200)}
-        assert node.apply(A, values, version, from_version=version - 1) == updated_count
+        assert node.apply(A, values, version, from_version=10) == updated_count
     assert len(node.export(A).values) == 201
     assert node.apply(A, {"STATUS": "NORMAL", "last": "1"}, 50, gc_version=45, reset=True) == 1
     assert {key for key, _ in node.export(A).values} == {"STATUS", "last"}
@@ -205,15 +197,14 @@ def test_a_tombstone_is_purged_only_below_both_watermarks(node: StateDriver, gc_
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({"reset": True, "states_version": 20}, {"listed", "ahead"}),
-        ({"reset": False, "states_version": 20}, {"listed", "ahead", "omitted", "edge"}),
-        ({"reset": True, "states_version": 10}, {"listed", "ahead", "omitted", "edge"}),
-        ({"reset": True, "states_version": 20, "from_version": 11}, {"listed", "ahead", "omitted", "edge"}),
+        ({"reset": True, "states_version": 20}, {"listed"}),
+        ({"reset": False, "states_version": 20}, {"listed", "omitted"}),
+        ({"reset": True, "states_version": 10}, {"listed", "omitted"}),
+        ({"reset": True, "states_version": 20, "from_version": 11}, {"listed", "omitted"}),
     ],
 )
 def test_only_a_newer_reset_drops_omitted_keys(node: StateDriver, fields: dict[str, Any], expected: set[str]) -> None:
     node.apply(A, {"listed": "x", "omitted": "x"})
-    node.apply(A, {"edge": VersionedValue(20, "x"), "ahead": "x"}, 21, from_version=15)
     node.apply(A, {"listed": "x"}, **fields)
     assert set(node.view().metadata) == expected
 

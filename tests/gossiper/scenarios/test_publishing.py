@@ -11,6 +11,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, Event, EventsMissed, LifecycleError, NotRunningError, PublishError, StateChanged
 from gossiper.limits import EVENT_QUEUE_MAX
+from gossiper.testing import Fault, FaultKind
 
 
 def publish_concurrently(member: AsyncGossiper, count: int = 40) -> list[asyncio.Task[int]]:
@@ -24,6 +25,35 @@ def get_types(results: Iterable[object]) -> set[type]:
 
 
 # -- values -----------------------------------------------------------------------------------------------------------
+
+
+@cluster_of(2)
+async def test_peer_that_missed_an_update_never_shows_a_state_that_was_not_published(cluster: Members) -> None:
+    a, b = cluster.nodes
+    await a.publish({"host": "old", "port": "old"})
+    await asyncio.sleep(30)
+    events = b.events()
+    cluster.network.faults = lambda _: Fault(FaultKind.DROP)
+    await a.publish({"host": "new", "port": "new"})
+    await asyncio.sleep(0.1)
+    cluster.network.faults = None
+    await a.publish({"port": "newer"})
+    async with asyncio.timeout(2):
+        change = await anext(event async for event in events if isinstance(event, StateChanged))
+    assert (change.new.get("host"), change.new.get("port")) == ("new", "newer")
+
+
+@cluster_of(12, quiet_keys=("load",))
+async def test_update_is_pushed_although_peers_lack_an_earlier_quiet_one(cluster: Members) -> None:
+    a = cluster.nodes[0]
+    await asyncio.sleep(30)
+    for number in map(str, range(12)):
+        await a.publish({"load": number})
+        await asyncio.sleep(int(number) / 2)  # Digest exchanges bring the quiet value to more and more members.
+        await a.publish({"role.port": number})
+        await asyncio.sleep(0.2)
+        views = [node.member(a.endpoint) for node in cluster.nodes]
+        assert {view and (view.get("load"), view.get("role.port")) for view in views} == {(number, number)}
 
 
 @cluster_of(3)
