@@ -158,6 +158,8 @@ class ClusterState:
         """The generation and version of each endpoint's last outdated state, and the monotonic time to retry it."""
         self._host_ids: dict[str, str] = {}
         """The endpoint that owns each host id."""
+        self._restored_endpoints: dict[str, list[str]] = {}
+        """The endpoints that ``restore_peers`` added, by host id."""
         self._events: list[Event] = []
         self._new_endpoint_budget = ENDPOINTS_MAX
         """The number of new endpoints that the current message may still add."""
@@ -607,7 +609,7 @@ class ClusterState:
 
     def _apply_host_id(self, host_id: str, slot: int) -> None:
         table = self.table
-        self._forget_saved_peer(host_id, int(table.generation[slot]))
+        self._forget_restored_peer(host_id, int(table.generation[slot]))
         other_endpoint = self.find_endpoint(host_id)
         other_slot = None if other_endpoint is None else table.find_slot(other_endpoint)
         if other_slot is None or other_slot == slot:
@@ -640,7 +642,7 @@ class ClusterState:
             if not self.table.in_use[slot] or self.get_view(slot).status not in JOINED_STATUSES:
                 continue
             for host_id, generation in parse_replaces(self.get_view(slot).get(ApplicationState.REPLACES)):
-                self._forget_saved_peer(host_id, generation)
+                self._forget_restored_peer(host_id, generation)
                 old_endpoint = self.find_endpoint(host_id)
                 old_slot = None if old_endpoint is None else self.table.find_slot(old_endpoint)
                 if old_slot is None or old_slot in (slot, self.local_slot):
@@ -656,12 +658,18 @@ class ClusterState:
         self._drop(old_slot)
         self._events.append(EndpointReplaced(new.endpoint, old, new))
 
-    def _forget_saved_peer(self, host_id: str, generation: int) -> None:
-        """Drop a saved peer that was replaced or has moved. No event is emitted, because it was never announced."""
-        peer = self.saved_peers.find_by_host_id(host_id)
-        slot = None if peer is None else self.table.find_slot(peer.endpoint)
-        if peer is not None and slot is not None and peer.generation <= generation:
-            self._drop(slot)
+    def _forget_restored_peer(self, host_id: str, generation: int) -> None:
+        """Drop a restored peer that was replaced or has moved. No event is emitted, because it was never announced.
+
+        The other members drop it too, so its state would never arrive, and it would be listed as down for days.
+        """
+        saved_peer = self.saved_peers.find_by_host_id(host_id)
+        if saved_peer is not None and saved_peer.generation > generation:
+            return
+        for endpoint in self._restored_endpoints.pop(host_id, ()):
+            slot = self.table.find_slot(endpoint)
+            if slot is not None and not self.table.generation[slot] and self.get_host_id(slot) == host_id:
+                self._drop(slot)
 
     def _release_host_id(self, slot: int) -> None:
         host_id = self.get_host_id(slot)
@@ -684,6 +692,7 @@ class ClusterState:
                 self.table.states[slot] = {ApplicationState.HOST_ID: VersionedValue(0, host_id)} if host_id else {}
                 self.table.set_liveness(slot, LivenessCode.DOWN)
                 self.table.known_since[slot] = self.now.monotonic
+                self._restored_endpoints.setdefault(host_id, []).append(endpoint)
 
     def remove_expired(self) -> None:
         """Forget expired and silent endpoints, and report expired values. The engine calls this once per round."""

@@ -702,6 +702,14 @@ def test_a_saved_peer_is_dropped_when_superseded(node: StateDriver, key: str, st
     assert (A not in node.table, node.state.saved_peers.get(A) is None) == (is_dropped, is_dropped)
 
 
+@pytest.mark.parametrize("values", [{"HOST_ID": "a"}, {"REPLACES": f"a,{GENERATION}"}], ids=["moved", "replaced"])
+def test_a_peer_known_only_by_address_is_dropped_when_superseded(node: StateDriver, values: dict[str, str]) -> None:
+    """The cluster may drop a member between a node's startup and the exchange that would have fetched its state."""
+    node.state.restore_peers({A: "a", C: "c"})
+    node.apply(B, {"STATUS": "NORMAL", **values})
+    assert (A in node.table, C in node.table) == (False, True)
+
+
 def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     node = StateDriver(networks=Networks(["127.0.0.0/24"]))
     node.add_member(B, HOST_ID="b")
