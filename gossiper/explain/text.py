@@ -215,7 +215,8 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
     fraction = 2 * _REPORTED_SILENCE_FRACTION if relays else _REPORTED_SILENCE_FRACTION
     if level is not None and level.silence_seconds > fraction * level.timeout_seconds:
         return f"is UP, but silent for {format_duration(level.silence_seconds)}", ""
-    if not explanation.monitors:
+    live_probe = explanation.live_probe
+    if not explanation.monitors and (live_probe is None or live_probe.succeeded):
         source = (
             ""
             if explanation.heartbeat_source in {None, explanation.endpoint}
@@ -223,7 +224,6 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
         )
         age_text = _format_age(explanation.heartbeat_received_age_seconds or 0.0)
         return f"is UP: its last heartbeat arrived {age_text}{source}", ""
-    live_probe = explanation.live_probe
     if relays:
         if live_probe is not None and live_probe.succeeded:
             return "is UP, but does not always reply in time", "Check its load and the network."
@@ -232,8 +232,9 @@ def _get_up_verdict(explanation: Explanation) -> tuple[str, str]:
             "Check the network between it and this node.",
         )
     if live_probe is not None and not live_probe.succeeded:
+        evidence = "monitors" if explanation.monitors else "heartbeats"
         return (
-            "is UP according to its monitors, but did not reply to this node just now",
+            f"is UP according to its {evidence}, but did not reply to this node just now",
             "Ask again in a few seconds. If it is still UP, check the network between it and this node.",
         )
     if level is not None and explanation.reply_age_seconds is not None:

@@ -381,6 +381,14 @@ def test_without_monitors_this_node_convicts_alone() -> None:
     assert re.search("is DOWN: .*not responding", get_verdict(explain_endpoint(cluster)))
 
 
+def test_without_monitors_the_verdict_reports_a_failed_live_probe() -> None:
+    explanation = explain_endpoint(make_settled_cluster(3, uses_monitors=False))
+    assert "reply" not in get_verdict(replace(explanation, live_probe=ProbeResult(succeeded=True)))
+    verdict = get_verdict(replace(explanation, live_probe=ProbeResult(False, "deadline")))
+    assert "reply" in verdict
+    assert "monitors" not in verdict
+
+
 def test_endpoints_that_never_replied_are_explained() -> None:
     cluster = Cluster(2, uses_monitors=True)
     cluster.dropped_request_types |= {EchoRequest, WatchRequest}
