@@ -373,6 +373,12 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Permanently remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
         self._check_can_assassinate(endpoint)
+        # Otherwise a mistyped address is reported as removed, while the intended member stays.
+        if self._node.member(endpoint) is None:
+            raise LifecycleError(
+                f"cannot assassinate {endpoint}: it is unknown to gossip on this node; check the address with "
+                "'nodetool status', and use 'nodetool removenode' if it is listed there"
+            )
         if self._application is not None and not request.force:
             self._application.check_remove()
         self._node.assassinate(endpoint, force=request.force, order=request.order)

@@ -89,6 +89,15 @@ async def test_assassinate_rejects_a_live_node_unless_forced(nodes: InProcessNod
     await nodes.wait_until_alive(first, second)  # A live node refutes its own removal.
 
 
+async def test_assassinate_rejects_an_unknown_endpoint(nodes: InProcessNodes) -> None:
+    (node,) = await nodes.start_cluster("1")
+    for options in ((), ("--force",)):
+        rejection = await nodes.nodetool(node, "assassinate", *options, "127.0.0.9:7000")
+        assert rejection.status == 1
+        assert "127.0.0.9:7000" in rejection.err
+    assert node.gossiper.member("127.0.0.9:7000") is None
+
+
 async def test_replacement_node_receives_the_rows_of_the_dead_node(nodes: InProcessNodes) -> None:
     first, second, third = await nodes.start_cluster("1", "2", "3")
     async with create_client(first) as client:
