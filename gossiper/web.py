@@ -33,9 +33,8 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 
 from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL, ApplicationState
 from gossiper.core.events import EndpointView
-from gossiper.core.leadership import ROLE_KEY
 from gossiper.core.messages import Liveness
-from gossiper.core.roles import is_valid_role, parse_role_numbers
+from gossiper.core.roles import ROLE_KEY, is_valid_role, parse_role_numbers
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper

@@ -39,13 +39,11 @@ from gossiper.core.events import (
 )
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.participation import Participation, to_wait_seconds
-from gossiper.core.roles import format_role_numbers, is_valid_role, parse_role_numbers
+from gossiper.core.roles import ROLE_KEY, format_role_numbers, is_valid_role, parse_role_numbers
 from gossiper.core.state import ClusterState, is_conviction
 from gossiper.core.table import LivenessCode
 from gossiper.limits import ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
-#: The application state whose value makes a member a candidate for that role.
-ROLE_KEY: Final = "role"
 #: The largest random step that is added to a term. Without it, both sides of a partition would choose the same term
 #: whenever the highest known term is ahead of their clocks.
 TERM_STEP_MAX: Final = 2**20

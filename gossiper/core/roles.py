@@ -1,11 +1,17 @@
-"""The format of LEADERSHIP and JOB_RUNS, each of which is a JSON object that maps role names to integers."""
+"""Role names, and the format of LEADERSHIP and JOB_RUNS: JSON objects that map role names to integers."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
+
+#: The application state whose value makes a member a candidate for that role.
+ROLE_KEY: Final = "role"
+#: The rule of ``is_valid_role``, for error messages.
+ROLE_SYNTAX: Final = f"1 to {ROLE_BYTES_MAX} bytes of printable text"
 
 
 def parse_role_numbers(value: str | None) -> dict[str, int]:

@@ -357,7 +357,8 @@ class AsyncGossiper(GossiperBase):
             The version assigned to all of the values.
 
         Raises:
-            PublishError: A key is invalid or managed by the gossiper, or a limit is exceeded. Nothing was published.
+            PublishError: A key is invalid or managed by the gossiper, the value of ``role`` is not a valid role name,
+                or a limit is exceeded. Nothing was published.
             TypeError: A key or a value is not a string.
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.

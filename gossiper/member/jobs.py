@@ -19,9 +19,9 @@ from typing import Any, Final
 from gossiper.core.effects import CandidacyRequested, JobCompleted
 from gossiper.core.events import LeaderChanged
 from gossiper.core.leadership import RUN_AHEAD_MS_MAX
-from gossiper.core.roles import is_valid_role
+from gossiper.core.roles import ROLE_SYNTAX, is_valid_role
 from gossiper.errors import LifecycleError, NotRunningError
-from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX
+from gossiper.limits import ROLES_PER_MEMBER_MAX
 from gossiper.member.arguments import check_number, check_seconds
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.runner import ProtocolRunner
@@ -452,7 +452,7 @@ def check_role(role: str) -> None:
     if not isinstance(role, str):
         raise TypeError(f"role must be a str, got {type(role).__name__}")
     if not is_valid_role(role):
-        raise ValueError(f"role must be 1 to {ROLE_BYTES_MAX} bytes of printable text, got {role!r}")
+        raise ValueError(f"role must be {ROLE_SYNTAX}, got {role!r}")
 
 
 def check_period(interval_seconds: float) -> float:

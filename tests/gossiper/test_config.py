@@ -28,6 +28,7 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"min_members": 1.5}, r"min_members: .*integer.*1\.5"),
         ({"interval_seconds": "1"}, "interval_seconds: .*number.*'1'"),
         ({"interval_seconds": True}, "interval_seconds: .*number.*true"),
+        ({"metadata": {"role": ""}}, "metadata: .*role"),
         ({"metadata": {"role": 7}}, "metadata: .*mapping.*'role': 7"),
         ({"metadata": [7]}, r"metadata: .*mapping.*\[7\]"),
         ({"seeds": None}, "seeds: .*list.*None"),

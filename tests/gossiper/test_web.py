@@ -65,20 +65,20 @@ def test_page_serves_live_events_explanations_and_health_checks() -> None:
             listen="127.0.0.1:0",
             interval_seconds=0.1,
             seeds=(first.endpoint,),
-            metadata={"role": hostile_value},
+            metadata={"note": hostile_value},
         )
         with Gossiper(config) as second:
             first_event: object = None
-            role: object = None
-            while not (first_event and role):
+            note: object = None
+            while not (first_event and note):
                 name, data = next(live)
                 if name == "events" and isinstance(data, list) and data:
                     first_event = data[-1]
                 elif name == "members" and isinstance(data, dict):
-                    role = next(filter(None, (member["values"].get("role") for member in data["members"])), role)
+                    note = next(filter(None, (member["values"].get("note") for member in data["members"])), note)
             assert isinstance(first_event, dict)
             assert (first_event["event"], first_event["endpoint"]) == ("joined", second.endpoint)
-            assert role == hostile_value
+            assert note == hostile_value
         events = next(data for name, data in live if name == "events" and "'dead'" in str(data))
         assert isinstance(events, list)
         assert [event["reason"] for event in events if event["event"] == "dead"] == ["shutdown"]

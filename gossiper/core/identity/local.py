@@ -43,6 +43,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.events import LocalStopped
 from gossiper.core.messages import EndpointState
+from gossiper.core.roles import ROLE_KEY, ROLE_SYNTAX, is_valid_role
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, tick_of, version_of
 from gossiper.errors import LifecycleError, PublishError
@@ -362,6 +363,9 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
             raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
         if value is not None and not isinstance(value, str):
             raise PublishError(f"the value of {key} must be a string, got {type(value).__name__}")
+        # Otherwise the member would be a candidate for a role that nobody can lead or look up.
+        if key == ROLE_KEY and value is not None and not is_valid_role(value):
+            raise PublishError(f"role must be {ROLE_SYNTAX}, got {value!r}")
     all_values = {key: value for key, value in {**existing, **values}.items() if value is not None}
     # Managed keys have their own limits, so that a node can always announce that it is draining or leaving.
     managed_values = {key: value for key, value in all_values.items() if key in MANAGED_KEYS}

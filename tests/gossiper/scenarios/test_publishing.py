@@ -219,3 +219,16 @@ async def test_user_key_must_start_with_lowercase_letter(cluster: Members) -> No
     a, _ = cluster.nodes
     with pytest.raises((PublishError, LifecycleError), match="STATUS"):
         await a.publish({"STATUS": "NORMAL"})
+
+
+@cluster_of(1)
+async def test_publish_accepts_the_same_role_names_as_leader(cluster: Members) -> None:
+    (node,) = cluster.nodes
+    for role in ("", "two\nlines", "é" * 33):
+        with pytest.raises(ValueError, match="role"):
+            node.leader(role)
+        with pytest.raises(PublishError, match="role"):
+            await node.publish({"role": role})
+    await node.publish({"role": "é" * 32})
+    await cluster.wait_until(lambda: node.leader("é" * 32) is not None)
+    await node.publish({"role": None})
