@@ -19,6 +19,8 @@ from typing import Any, Final, TypeVar
 
 #: The maximum number of characters of a value that an error message shows.
 _DISPLAY_LENGTH_MAX: Final = 60
+#: The minimum similarity (0 to 1) of a suggested key. Below it, a shared suffix such as ``_seconds`` could match.
+_SUGGESTION_SIMILARITY_MIN: Final = 0.8
 
 _T = TypeVar("_T")
 
@@ -155,7 +157,7 @@ def find_type_errors(settings: object) -> list[str]:
 
 
 def _describe_unknown_key(key: str, fields: Mapping[str, object]) -> str:
-    matches = difflib.get_close_matches(key, list(fields), n=1, cutoff=0.6)
+    matches = difflib.get_close_matches(key, list(fields), n=1, cutoff=_SUGGESTION_SIMILARITY_MIN)
     return (
         f"unknown key; did you mean {matches[0]}?" if matches else f"unknown key; allowed: {', '.join(sorted(fields))}"
     )

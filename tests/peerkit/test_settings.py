@@ -120,6 +120,17 @@ def test_all_problems_are_reported_with_key_and_expected_value() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("key", "is_typo"),
+    [("pause_second", True), ("puase_seconds", True), ("gc_grace_seconds", False), ("rating", False)],
+)
+def test_only_a_typo_gets_a_suggestion(key: str, is_typo: bool) -> None:
+    (problem,) = collect_problems({"name": "a", key: 1})
+    lists_all_keys = "data_dir" in problem
+    assert "pause_seconds" in problem
+    assert lists_all_keys != is_typo
+
+
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 10**400])
 def test_non_finite_number_is_rejected(value: float) -> None:
     (problem,) = collect_problems({"name": "a", "ratio": value})
