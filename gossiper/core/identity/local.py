@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Final
 
@@ -250,16 +251,15 @@ class LocalEndpoint:
         if self._has_stopped():
             return []
         published_effects = self._publish_pending()
-        states = self._state.table.states[self._state.local_slot]
         if not self._state.table.has_hidden_values[self._state.local_slot]:
             return published_effects  # Nothing is deleted, expiring or signed.
-        expired_keys = [key for key, value in states.items() if 0 < value.expires_at_ms <= self._state.now.wall_ms]
+        expired_keys = self._find_expired_keys()
         version = self.next_version()
         if version is None:
             return published_effects
         has_purged = self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
         if expired_keys or self._state.has_new_certificate() or (has_purged and self._state.signatures is not None):
-            self._state.publish(dict.fromkeys(sorted(expired_keys)), version, {})
+            self._state.publish(dict.fromkeys(expired_keys), version, {})
         return published_effects
 
     def publish(self, event: Publish) -> list[Published]:
@@ -273,8 +273,10 @@ class LocalEndpoint:
             LifecycleError: If this generation has published its final status.
         """
         self._check_not_final()
-        check_values(event.values, self._collect_counted_values(), managed=False)
-        self._pending_requests.append(event)
+        # Peers count a value until it is deleted, so the request deletes the expired values whose space it may use.
+        deletions = dict.fromkeys(self._find_expired_keys())
+        check_values(event.values, self._collect_counted_values() | deletions, managed=False)
+        self._pending_requests.append(replace(event, values={**deletions, **event.values}))
         return self._publish_pending()
 
     def change_status(self, value: str, extra_values: Mapping[str, str | None]) -> list[Published]:
@@ -329,6 +331,14 @@ class LocalEndpoint:
         self._state.publish(values, version, expiries_ms)
         pending_requests, self._pending_requests = self._pending_requests, []
         return [Published(event.ticket, version) for event in pending_requests]
+
+    def _find_expired_keys(self) -> list[str]:
+        """Return the keys whose latest value, published or pending, has expired but has not been deleted yet."""
+        states = self._state.table.states[self._state.local_slot]
+        expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
+        for request in self._pending_requests:
+            expiries_ms.update(dict.fromkeys(request.values, request.expires_at_ms))
+        return sorted(key for key, expiry_ms in expiries_ms.items() if 0 < expiry_ms <= self._state.now.wall_ms)
 
     def _collect_counted_values(self) -> dict[str, str | None]:
         """Return all values that count toward the limits, including pending ones. None marks a deleted key."""

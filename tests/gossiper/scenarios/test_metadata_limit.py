@@ -160,3 +160,19 @@ async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition
     for observer in (near, far):
         assert get_values(observer, worker, "job") == {"job.kept": "running"}
     assert_nothing_was_rejected(cluster)
+
+
+@both_modes
+@cluster_of(2)
+async def test_expired_value_frees_its_space_before_the_next_round(cluster: Members) -> None:
+    owner, observer = cluster.nodes
+    value = "x" * (METADATA_BYTES_MAX * 2 // 3)
+    for number in range(3):
+        await owner.publish({f"big.{number}": value}, ttl_seconds=0.01)
+        with pytest.raises(PublishError, match="large"):
+            await owner.publish({"big.kept": value})
+        await asyncio.sleep(0.02)
+    await owner.publish({"big.kept": value})
+    await cluster.converged()
+    assert get_values(observer, owner, "big") == {"big.kept": value}
+    assert_nothing_was_rejected(cluster)
