@@ -487,7 +487,7 @@ class RowReader(ABC):
     A subclass implements :meth:`iter_headers`, :meth:`iter_tombstones`, :meth:`load_row` and :meth:`release`. They are
     called by one thread at a time, though not always the same one, and never after :meth:`release`. The first two are
     those of :class:`StoreTransaction`, so one class can be both. A reader that is faster in batches, such as LMDB's,
-    overrides the four methods that are built on the first three instead.
+    also overrides the four methods that are built on the first three.
 
     Example:
         >>> from antientropy import MemoryRowStore, Row
@@ -505,6 +505,7 @@ class RowReader(ABC):
         self._lock = threading.Lock()
         self._is_closed = False
 
+    @abstractmethod
     def iter_headers(self, token_range: TokenRange) -> Iterable[RowHeader]:
         """List the rows in a range.
 
@@ -514,8 +515,8 @@ class RowReader(ABC):
         Returns:
             The headers of the rows and tombstones, in token order.
         """
-        raise NotImplementedError
 
+    @abstractmethod
     def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:
         """List tombstones, without scanning all rows.
 
@@ -525,8 +526,8 @@ class RowReader(ABC):
         Returns:
             The headers of the tombstones, ordered by ``(version, token)``.
         """
-        raise NotImplementedError
 
+    @abstractmethod
     def load_row(self, header: RowHeader) -> Row:
         """Load a row without verifying it.
 
@@ -536,7 +537,6 @@ class RowReader(ABC):
         Returns:
             The row as it is stored.
         """
-        raise NotImplementedError
 
     @abstractmethod
     def release(self) -> None:

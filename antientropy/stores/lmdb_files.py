@@ -42,7 +42,7 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.stores.base import RowReader, ScrubResult
+from antientropy.stores.base import RowHeader, RowReader, ScrubResult
 from peerkit.files import FileLock
 
 STORE_FORMAT: Final = b"antientropy rows 3"
@@ -259,6 +259,41 @@ class LmdbReader(RowReader):
                 transaction.abort()
                 transaction = cast("lmdb.Transaction[bytes]", environment.begin(db=databases.rows, buffers=True))
         self._transaction = transaction
+
+    def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
+        """Yield the headers of the rows in a range, in token order."""
+        for db_key, record in self._iter_entries(self._databases.rows, TOKEN.pack(token_range.first)):
+            if (token := TOKEN.unpack_from(db_key)[0]) > token_range.last:
+                return
+            if len(record) < ROW_HEADER.size:
+                raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REBUILD_ADVICE}")
+            version, _, digest = ROW_HEADER.unpack_from(record)
+            yield RowHeader(token, db_key[TOKEN.size :], version, digest)
+
+    def iter_tombstones(self, after: RowHeader | None) -> Iterator[RowHeader]:
+        """Yield the headers of the tombstones that follow `after`, oldest first."""
+        # The suffix sorts after every digest.
+        start = b"\0" if after is None else tombstone_index_key(after.version, TOKEN.pack(after.token), b"\xff" * 17)
+        for index_key, _ in self._iter_entries(self._databases.tombstones, start):
+            token = TOKEN.unpack_from(index_key, TOKEN.size)[0]
+            yield from (
+                header for header in self.iter_headers(TokenRange(token, token)) if index_key.endswith(header.digest)
+            )
+
+    def load_row(self, header: RowHeader) -> Row:
+        """Return the row that has `header`, without verifying it."""
+        _, record = next(self._iter_entries(self._databases.rows, TOKEN.pack(header.token) + header.key))
+        return Row(header.key, header.version, record[ROW_HEADER.size :], header.deleted)
+
+    def _iter_entries(self, database: lmdb._Database, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and records from `start` on, holding the lock only while each is read."""
+        while True:
+            with self._open_cursor(database) as cursor:
+                if not cursor.set_range(start):
+                    return
+                db_key, record = bytes(cursor.key()), bytes(cursor.value())
+            yield db_key, record
+            start = db_key + b"\0"
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
         """Yield the digests of all rows in `ranges` in token order, reading only their headers."""

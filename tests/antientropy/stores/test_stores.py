@@ -396,3 +396,24 @@ def test_truncated_data_file_is_rejected_on_open(tmp_path: Path) -> None:
     file.unlink()
     with LmdbRowStore(tmp_path) as store:
         assert store.row_count == 0
+
+
+@pytest.mark.parametrize("missing", ["iter_headers", "iter_tombstones", "load_row", "release"])
+def test_incomplete_reader_cannot_be_created(missing: str) -> None:
+    methods = dict.fromkeys({"iter_headers", "iter_tombstones", "load_row", "release"} - {missing}, print)
+    with pytest.raises(TypeError, match=missing):
+        type("IncompleteReader", (RowReader,), methods)()
+
+
+def test_lmdb_reader_lists_headers_and_loads_rows(tmp_path: Path) -> None:
+    tombstones = [Row(b"deleted%d" % version, version, b"", deleted=True) for version in range(4)]
+    rows = sorted([*tombstones, Row(b"a", 1, b"x"), Row(b"b", 2, b"y" * 50_000)], key=lambda row: row.token)
+    with LmdbRowStore(tmp_path) as store:
+        store.apply(rows)
+        reader = store.read()
+        assert [*map(reader.load_row, reader.iter_headers(FULL))] == rows
+        assert [*map(reader.load_row, reader.iter_headers(TokenRange(rows[1].token, rows[3].token)))] == rows[1:4]
+        headers = [*reader.iter_tombstones(None)]
+        assert [*map(reader.load_row, headers)] == tombstones
+        assert [*reader.iter_tombstones(headers[1])] == headers[2:]
+        reader.close()
