@@ -93,14 +93,14 @@ class WebPage(RequestGuard):
         super().__init__(self._route, (*own_hosts, *config.web_hosts), "the setting web_hosts")
         self._node = member
         self._member = member if isinstance(member, AsyncGossiper) else member._member  # noqa: SLF001 - the same member
+        self._runner, self._loop = member._runner, member._loop  # noqa: SLF001 - internal to the library
         self._views_cache = _BackgroundCache(self._collect_views)
         self._repairs_cache = _BackgroundCache(repairs)
         self._ring_cache = _BackgroundCache(lambda: self._record_handoffs(ring()))
         self._handoff_states: dict[str, str] = {}
         self._handoffs_read_at = float("-inf")
         self._history = EventHistory()
-        runner = self._member._runner  # noqa: SLF001 - the same member
-        runner.access.run_between_changes(lambda: runner.subscribe(self._history))
+        self._runner.access.run_between_changes(lambda: self._runner.subscribe(self._history))
         self._routes: dict[str, Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]]] = {
             "/": self._serve_page,
             "/live": self._serve_events,
@@ -251,13 +251,13 @@ class WebPage(RequestGuard):
         """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
         member_count = len(self._node.members())
         timeout_seconds = max(_VIEWS_TIMEOUT_SECONDS_MIN, _VIEWS_TIMEOUT_SECONDS_PER_MEMBER * member_count)
-        return self._run_blocking(collect_views(self._member._runner, timeout_seconds))  # noqa: SLF001 - the same member
+        return self._run_blocking(collect_views(self._runner, timeout_seconds))
 
     def _run_blocking(self, call: Coroutine[Any, Any, Any]) -> Any:
         async def run() -> Any:
             return await call
 
-        return self._member._loop.wait(run)  # noqa: SLF001 - the same member
+        return self._loop.wait(run)
 
 
 class _BackgroundCache:
