@@ -35,7 +35,7 @@ Invariants:
 2. A peer that fails is skipped for the rest of the session, and the others continue. A peer that has merely lost its
    session, because it restarted or this node stalled, is compared again a limited number of times.
 3. Passes, waits and rebuilds are bounded, so the session finishes regardless of the replies and the write rate.
-4. Clocks only save traffic. A row whose version is less than ``in_flight_seconds`` old is not streamed at first,
+4. Clocks only save traffic. A row whose version is less than ``IN_FLIGHT_SECONDS`` old is not streamed at first,
    because the original write will probably deliver it. If it is still owed after the wait, it is streamed.
 5. Differences are found in token order. If there are too many for one pass, the next pass finds the rest.
 6. A row that a replica cannot send or store is not requested from it or sent to it again, and affects no other row.
@@ -51,10 +51,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from antientropy import limits
 from antientropy.core.modes import RepairMode
 from antientropy.core.sync_plan import Difference, RepairPlan, plan_repair
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, IN_FLIGHT_SECONDS, PASSES_MAX
 
 #: The number of times that a peer may be retried in one session before it is marked as failed.
 PEER_RETRIES_MAX: Final = 3
@@ -122,16 +122,6 @@ class Finish:
 Step = Compare | Locate | Stream | Wait | Rebuild | Finish
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PassLimits:
-    """The limits of a repair session. :mod:`antientropy.limits` explains them."""
-
-    passes_max: int = PASSES_MAX
-    in_flight_seconds: float = IN_FLIGHT_SECONDS
-    version_at: Callable[[float], int] | None = None
-    """A function that converts a Unix time to a version. If None, no row is considered to be in flight."""
-
-
 @dataclass(frozen=True, slots=True)
 class DiffResult:
     """The result of diffing the local replica against one peer."""
@@ -167,14 +157,14 @@ class SessionStateMachine:
         token_range: The range to repair.
         peers: The endpoints of the peers, which are replicas 1, 2 and so on in a plan.
         mode: The repair mode.
-        limits: The limits on passes and in-flight writes.
+        version_at: A function that converts a Unix time to a version. If None, no row is considered to be in flight.
         broken_links: The (source, target) pairs of peers that cannot reach each other. The caller may add to it.
     """
 
     token_range: TokenRange
     peers: Sequence[str]
     mode: RepairMode = RepairMode.REPAIR
-    limits: PassLimits = field(default_factory=PassLimits)
+    version_at: Callable[[float], int] | None = None
     broken_links: Collection[tuple[str, str]] = ()
     rows_differing: int = 0
     """The number of rows that had to be streamed, or that a preview would stream."""
@@ -339,7 +329,7 @@ class SessionStateMachine:
             return self._choose_step_for_owed_rows(plan, in_flight, complete_to)
         due_plan = plan.select(~in_flight)
         self._note_differing_peers(due_plan)
-        if not due_plan.is_idle and self._passes < self.limits.passes_max:
+        if not due_plan.is_idle and self._passes < limits.PASSES_MAX:
             return self._start_streaming(due_plan, complete_to)
         self._needs_digests = True
         return Locate(peers_without_digests, with_digests=True)
@@ -373,7 +363,7 @@ class SessionStateMachine:
         if not self._has_waited and (is_owed & is_deferred).any():
             # Wait before streaming, so that one pass suffices for all owed rows.
             return self._wait()
-        if has_work and not due_plan.is_idle and self._passes < self.limits.passes_max:
+        if has_work and not due_plan.is_idle and self._passes < limits.PASSES_MAX:
             return self._start_streaming(due_plan, complete_to)
         return Finish(plan, complete=is_covered and not len(self._owed_tokens) and not self._skipped_tokens)
 
@@ -390,7 +380,7 @@ class SessionStateMachine:
     def _wait(self) -> Wait:
         self._has_waited = True
         self._clear_comparisons()
-        return Wait(self.limits.in_flight_seconds)
+        return Wait(limits.IN_FLIGHT_SECONDS)
 
     def _note_differing_peers(self, due_plan: RepairPlan) -> None:
         for peer in self._states.values():
@@ -424,12 +414,12 @@ class SessionStateMachine:
 
     def _find_in_flight(self, plan: RepairPlan) -> NDArray[np.bool_]:
         """Return a mask of the rows whose versions suggest that the original write is still in flight."""
-        versions, version_at = plan.winners.versions, self.limits.version_at
-        if version_at is None or not self.limits.in_flight_seconds:
+        versions, version_at = plan.winners.versions, self.version_at
+        if version_at is None or not limits.IN_FLIGHT_SECONDS:
             return np.zeros(len(versions), np.bool_)
-        is_recent = versions >= np.uint64(version_at(self._compared_at - self.limits.in_flight_seconds))
+        is_recent = versions >= np.uint64(version_at(self._compared_at - limits.IN_FLIGHT_SECONDS))
         # A version far in the future comes from a wrong clock, so waiting for it is pointless.
-        return is_recent & (versions <= np.uint64(version_at(self._compared_at + CLOCK_AHEAD_SECONDS_MAX)))
+        return is_recent & (versions <= np.uint64(version_at(self._compared_at + limits.CLOCK_AHEAD_SECONDS_MAX)))
 
     def _start_streaming(self, plan: RepairPlan, complete_to: int) -> Stream:
         # When the difference spans several passes, only the passes that make no progress count toward the limit.

@@ -28,7 +28,6 @@ from antientropy.core.repair import (
     DiffResult,
     Finish,
     Locate,
-    PassLimits,
     Rebuild,
     SessionStateMachine,
     Step,
@@ -129,11 +128,7 @@ class RepairSession:
             token_range,
             tuple(self._clients),
             context.options.mode,
-            PassLimits(
-                passes_max=limits.PASSES_MAX,
-                in_flight_seconds=limits.IN_FLIGHT_SECONDS,
-                version_at=config.version_at,
-            ),
+            config.version_at,
             progress.broken_links,
         )
         self._purge_watermarks: NDArray[np.uint64] | None = None

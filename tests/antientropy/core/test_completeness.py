@@ -17,7 +17,6 @@ from antientropy.core.repair import (
     DiffResult,
     Finish,
     Locate,
-    PassLimits,
     SessionStateMachine,
     Stream,
     Wait,
@@ -64,8 +63,8 @@ class Model:
         self.cut_links = {(source, target) for source in peers for target in peers if rng.random() < 0.3}
         self.known_cut_links: set[tuple[str, str]] = set()
         self.bad_tokens = {rng.choice(self.keys)[0]} if self.has_bad_rows else set()
-        limits = PassLimits(version_at=rng.choice([int, None]))
-        self.session = SessionStateMachine(TokenRange.full(), peers, self.mode, limits, self.known_cut_links)
+        version_at = rng.choice([int, None])
+        self.session = SessionStateMachine(TokenRange.full(), peers, self.mode, version_at, self.known_cut_links)
         self.snapshots = list(self.start)
 
     def write(self, key: tuple[int, int], row: tuple[int, int]) -> None:

@@ -9,14 +9,13 @@ from effort import scale_for_soak
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy import RepairMode, TokenRange
+from antientropy import RepairMode, TokenRange, limits
 from antientropy.core.repair import (
     PEER_RETRIES_MAX,
     Compare,
     DiffResult,
     Finish,
     Locate,
-    PassLimits,
     Rebuild,
     SessionStateMachine,
     Step,
@@ -27,8 +26,6 @@ from antientropy.core.rows import RowDigests
 from antientropy.core.sync_plan import difference
 
 FULL = TokenRange.full()
-#: Limits under which a version is a time in seconds.
-LIMITS_IN_SECONDS = PassLimits(in_flight_seconds=0.5, version_at=int)
 
 
 def to_digests(rows: dict[int, int]) -> RowDigests:
@@ -148,9 +145,10 @@ def test_undelivered_rows_do_not_trigger_a_rebuild() -> None:
     assert isinstance(run_unequal_pass(session, make_diff_result({1: 1}, {1: 2})), Finish)
 
 
-def test_later_passes_cover_the_rest_of_a_large_difference() -> None:
+def test_later_passes_cover_the_rest_of_a_large_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     """Passes that make progress do not count toward the limit, so a range of any size can be repaired."""
-    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=2))
+    monkeypatch.setattr(limits, "PASSES_MAX", 2)
+    session = SessionStateMachine(FULL, ["b"])
     rows = dict.fromkeys(range(100), 1)
     local_rows: dict[int, int] = {}
     for last in range(9, 100, 10):
@@ -173,11 +171,12 @@ def test_session_is_incomplete_if_part_of_the_range_was_not_searched() -> None:
     assert session.rows_differing == 1
 
 
-def test_recent_rows_are_streamed_after_a_wait() -> None:
-    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+def test_recent_rows_are_streamed_after_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     step = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(step, Stream), "version 99 should be streamed because it is older than the 0.5 s in-flight window"
-    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(in_flight_seconds=5, version_at=int))
+    monkeypatch.setattr(limits, "IN_FLIGHT_SECONDS", 5)
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     stream = run_unequal_pass(session, make_diff_result({}, {1: 50, 2: 99}), now=100.0)
     assert isinstance(stream, Stream)
     assert stream.plan.tokens.tolist() == [1]
@@ -189,7 +188,7 @@ def test_recent_rows_are_streamed_after_a_wait() -> None:
 
 
 def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
-    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     assert run_unequal_pass(session, make_diff_result({}, {1: 101}), now=100.0) == Wait(0.5)
     step = run_unequal_pass(session, make_diff_result({1: 101}, {1: 101, 2: 101}), now=100.5)
     assert isinstance(step, Finish)
@@ -200,13 +199,14 @@ def test_writes_after_the_baseline_are_neither_streamed_nor_counted() -> None:
 
 
 def test_row_from_a_clock_that_is_ahead_is_deferred_only_once() -> None:
-    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     assert run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.0) == Wait(0.5)
     assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 130}), now=100.5), Stream)
 
 
-def test_remaining_old_differences_make_the_session_incomplete() -> None:
-    session = SessionStateMachine(FULL, ["b"], limits=PassLimits(passes_max=1, version_at=int))
+def test_remaining_old_differences_make_the_session_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PASSES_MAX", 1)
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     assert isinstance(run_unequal_pass(session, make_diff_result({}, {1: 1}), now=100.0), Stream)
     session.record_streamed(all_delivered=True)
     step = run_unequal_pass(session, make_diff_result({}, {2: 1}), now=100.0)
@@ -216,7 +216,7 @@ def test_remaining_old_differences_make_the_session_incomplete() -> None:
 
 
 def test_session_searches_with_digests_before_finishing() -> None:
-    session = SessionStateMachine(FULL, ["b"], limits=LIMITS_IN_SECONDS)
+    session = SessionStateMachine(FULL, ["b"], version_at=int)
     session.next_step(100.0)
     session.record_comparison("b", equal=False)
     assert session.next_step(100.0) == Locate(("b",), with_digests=False)
@@ -238,7 +238,7 @@ def test_pull_finishes_when_the_coordinator_has_all_rows() -> None:
 @settings(max_examples=scale_for_soak(60), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 4), st.sampled_from(RepairMode))
 def test_session_terminates_for_any_peer_replies(rng: random.Random, peers: int, mode: RepairMode) -> None:
-    session = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, LIMITS_IN_SECONDS)
+    session = SessionStateMachine(FULL, [f"p{number}" for number in range(peers)], mode, version_at=int)
     now = 100.0
     for _ in range(100):
         now += rng.random()
