@@ -53,6 +53,7 @@ REMOVED_MESSAGE: Final = (
     "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
     "an empty store and an empty data directory"
 )
+#: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
 
