@@ -128,13 +128,17 @@ async def _check_handover(world: World) -> None:
     else:
         name, seconds_max = "failover", FAILOVER_SECONDS_MAX
         detections = [at for (_, endpoint), at in tenures.marked_down_at.items() if endpoint == leader.endpoint]
-        # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
-        since = (min if world.swarm.detection == "monitors" else max)(detections)
+        since = min(detections)
+        if world.swarm.detection != "monitors":
+            # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
+            seconds_max += max(detections) - since
         if world.swarm.detection == "mixed":
             # The successor waits for the turn of each member before it that has not detected the crash yet.
             seconds_max += _RANK_DELAY_SECONDS * (len(world.machines) - 1 - len(detections))
     seconds = successor.began_at - since
     world.measure(f"{name} seconds", seconds)
+    if seconds < 0:
+        raise Violation(f"early_{name}", f"{successor.endpoint} took over {-seconds:.3f} s too early")
     if seconds > seconds_max:
         raise Violation(f"slow_{name}", f"{successor.endpoint} took over after {seconds:.3f} s")
     # Members that detect a crash independently may claim at the same instant. Their tokens then decide.

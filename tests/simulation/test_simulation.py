@@ -61,6 +61,13 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
 
 
+def test_failover_is_measured_from_the_first_detection() -> None:
+    """In this seed, members detect the crash from heartbeats, and some do so only after the successor has claimed."""
+    result = run_seed(Options(seed=1, leaders=True, seconds=1))
+    assert result.violation is None
+    assert result.measurements["failover seconds"] >= 0
+
+
 @pytest.mark.slow
 def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
     assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
