@@ -80,7 +80,7 @@ class GossipConfig:
         replace_needs_majority: Allow the replacement only while a majority of members is alive. Enable this if the
             application stores data in quorums, because the minority side of a partition could otherwise replace nodes
             that are alive on the other side. Default: False.
-        rejoin: Join even though this node has permanently left the cluster. Default: False.
+        rejoin: Join even though this node has left the cluster, or was removed or replaced. Default: False.
         interval_seconds: The time between heartbeats. Digests are exchanged in every interval while views differ, and
             otherwise in every fifth. Default: 1.
         quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.

@@ -345,7 +345,7 @@ class ShadowRound:
         if not config.seeds and not config.known_peers and not config.seed_errors:
             if config.replace is not None:
                 raise JoinError(f"cannot replace {config.replace}: there is no seed to contact; configure `seeds`")
-            return self._build_result(is_alone=True)
+            return self._build_result(now, is_alone=True)
         if not self._complete_ack_count:
             return None if self._is_receiving(now) else self._decide_without_replies(now)
         if local_record is not None and local_record.host_id is None and not local_record.is_gone:
@@ -384,18 +384,18 @@ class ShadowRound:
                 return None
         elif not is_rejected_by_all:
             if is_seed and self._should_start_first():
-                return self._build_result(is_alone=True)
+                return self._build_result(now, is_alone=True)
             has_waited_enough = waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * config.interval_seconds
             has_waited_enough &= bool(self._starting_peers) or not self.unresponsive_targets
             has_waited_enough &= was_member or not config.waits_for_first_seed
             # A seed that is also starting takes precedence.
             may_start = is_seed or (was_member and self._starting_peers.keys().isdisjoint(config.seeds))
             if has_waited_enough and (may_start or self._has_seed_alias):
-                return self._build_result(is_alone=True)
+                return self._build_result(now, is_alone=True)
             if waited_seconds < config.timeout_seconds:
                 return None
             if is_seed or was_member:
-                return self._build_result(is_alone=True)
+                return self._build_result(now, is_alone=True)
         attempts = [f"{peer} ({error or 'no reply yet'})" for peer, error in zip(self.targets, failures, strict=True)]
         if self._is_replacement_pending():
             raise JoinError(
@@ -434,20 +434,11 @@ class ShadowRound:
         """Return the result of the round, or None if it is too early to rule out an identity conflict.
 
         Raises:
-            JoinError: If a live node has the same address or host id, or if this node has left or was removed and
-                ``rejoin`` is not set.
+            JoinError: If a live node has the same address or host id, or if this node has left, or was removed
+                or replaced, and ``rejoin`` is not set.
         """
-        config, local_record = self.config, self._peers.get(self.config.endpoint)
-        if (
-            local_record is not None
-            and local_record.host_id == config.host_id
-            and local_record.is_gone
-            and not config.rejoin
-        ):
-            removed_by = local_record.state.get(ApplicationState.REMOVED_BY)
-            departure = (
-                "has left the cluster" if removed_by is None else f"was removed from the cluster by {removed_by}"
-            )
+        config = self.config
+        if not config.rejoin and (departure := self._describe_departure()):
             raise JoinError(
                 f"this node (host id {config.host_id}) {departure}; set rejoin to come back with its data, "
                 "or start it as a new node with an empty data directory"
@@ -466,8 +457,34 @@ class ShadowRound:
                 "nodes cannot share a host id. If a data directory was copied, delete the identity file in the copy"
             )
         return (
-            None if any(self._may_be_alive(peer, now) for peer in conflicts) else self._build_result(replaces=replaces)
+            None
+            if any(self._may_be_alive(peer, now) for peer in conflicts)
+            else self._build_result(now, replaces=replaces)
         )
+
+    def _find_last_run(self) -> _ReportedNode | None:
+        """Return the highest generation that peers report for the local host id, at whichever address."""
+        nodes = (*self._peers.values(), *self._saved_peers.values())
+        runs = [node for node in nodes if node.host_id == self.config.host_id]
+        return max(runs, key=lambda node: node.state.generation, default=None)
+
+    def _describe_departure(self) -> str:
+        """Return how the local host id has departed from the cluster, or an empty string if it has not.
+
+        A departure belongs to the host id. Otherwise a node with stale data would return by changing its address.
+        """
+        last_run = self._find_last_run()
+        if last_run is not None and last_run.is_gone:
+            removed_by = last_run.state.get(ApplicationState.REMOVED_BY)
+            return "has left the cluster" if removed_by is None else f"was removed from the cluster by {removed_by}"
+        last_generation = 0 if last_run is None else last_run.state.generation
+        for endpoint, peer in sorted(self._peers.items()):
+            if peer.status not in JOINED_STATUSES:
+                continue
+            for host_id, generation in parse_replaces(peer.state.get(ApplicationState.REPLACES)):
+                if host_id == self.config.host_id and last_generation <= generation:
+                    return f"was replaced by {endpoint}"
+        return ""
 
     def _decide_replacement(self, target: str, now: Now) -> ShadowResult | None:
         """Decide whether this node may replace ``target``, which is a host id or an endpoint."""
@@ -569,11 +586,10 @@ class ShadowRound:
         is_replacing = self.config.replace is not None and bool(self._peers or self._saved_peers)
         return is_replacing or bool(self._find_identity_conflicts())
 
-    def _build_result(self, *, is_alone: bool = False, replaces: _ReportedNode | None = None) -> ShadowResult:
+    def _build_result(self, now: Now, *, is_alone: bool = False, replaces: _ReportedNode | None = None) -> ShadowResult:
         config = self.config
         all_nodes = (*self._peers.values(), *self._saved_peers.values())
-        local_runs = [peer for peer in all_nodes if peer.host_id == config.host_id]
-        last_run = max(local_runs, key=lambda peer: peer.state.generation, default=None)
+        last_run = self._find_last_run()
         last_values = () if last_run is None else last_run.state.values
         return ShadowResult(
             endpoint_generation=max(
@@ -581,7 +597,9 @@ class ShadowRound:
             ),
             host_id_generation=0 if last_run is None else last_run.state.generation,
             previous_values={
-                key: value.value for key, value in last_values if not value.deleted and key not in PROOF_KEYS
+                key: value.value
+                for key, value in last_values
+                if not value.deleted and not 0 < value.expires_at_ms <= now.wall_ms and key not in PROOF_KEYS
             },
             replaces=self._build_replaces(replaces),
             job_runs=merge_job_runs(

@@ -363,6 +363,42 @@ async def test_failed_replacement_leaves_old_member_in_place(cluster: Members, f
     await cluster.converged(timeout_seconds=400)
 
 
+@pytest.mark.parametrize("address", ["same", "new"])
+@pytest.mark.parametrize("departure", ["left", "removed", "replaced"])
+@cluster_of(3)
+async def test_departed_member_needs_rejoin_at_any_address(cluster: Members, departure: str, address: str) -> None:
+    a, _, c = cluster.nodes
+    if departure == "left":
+        await c.leave()
+        await cluster.kill(c)
+    else:
+        await cluster.crash(c)
+    if departure == "removed":
+        a.remove(c.host_id)
+    elif departure == "replaced":
+        await start_replacement(cluster, c)
+    await asyncio.sleep(5)
+    listen = c.endpoint if address == "same" else "10.0.0.8:7000"
+    with pytest.raises(JoinError, match="rejoin"):
+        await cluster.restart(c, listen=listen)
+    c = await cluster.restart(c, listen=listen, rejoin=True)
+    await cluster.converged()
+    await cluster.stop(c)
+    await cluster.restart(c, rejoin=False)
+
+
+@cluster_of(2)
+async def test_previous_values_omit_those_that_have_expired(cluster: Members) -> None:
+    _, b = cluster.nodes
+    await b.publish({"lease": "held"}, ttl_seconds=5)
+    await b.publish({"note": "kept"}, ttl_seconds=3600)
+    await asyncio.sleep(2)
+    await cluster.crash(b)
+    await asyncio.sleep(10)
+    b = await cluster.restart(b)
+    assert (b.previous_values.get("lease"), b.previous_values.get("note")) == (None, "kept")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("absence", ["cut off", "restarts twice"])
 @cluster_of(4)
