@@ -165,6 +165,8 @@ class ShadowRound:
         self._sent_to: frozenset[str] = frozenset()
         self._round_count = 0
         self._complete_ack_count = 0
+        self._first_view_at = math.inf
+        """The time of the first complete ACK."""
         self._is_incomplete = False
         """Whether the last ACK deferred states that did not fit."""
         self.source: str | None = None
@@ -246,7 +248,9 @@ class ShadowRound:
             self._record_starting_peer(peer, ack.sender.endpoint)
             return
         self._is_incomplete = ack.deferred > 0
-        self._complete_ack_count += not self._is_incomplete
+        if not self._is_incomplete:
+            self._complete_ack_count += 1
+            self._first_view_at = min(self._first_view_at, now.monotonic)
         known_versions = self._list_versions(ack.states)
         for state in ack.states:
             if state.generation <= now.wall + GENERATION_AHEAD_SECONDS_MAX:
@@ -352,7 +356,17 @@ class ShadowRound:
             if now.monotonic - self._started_at < config.timeout_seconds:
                 return None
             raise JoinError(f"cannot join: the cluster knows {config.endpoint}, but no peer reported its host id")
-        return self._join_unless_taken(now) if config.replace is None else self._decide_replacement(config.replace, now)
+        if config.replace is None:
+            result = self._join_unless_taken(now)
+        else:
+            result = self._decide_replacement(config.replace, now)
+        # The last report of a member stays in force if the peers stop or forget it, so this wait needs a deadline too.
+        if result is None and now.monotonic - self._first_view_at >= config.timeout_seconds + 2 * self._stall_seconds:
+            raise JoinError(
+                "cannot tell whether the node that this one would take over from is still running, because the members "
+                "have stopped reporting on it; check that they are running, and try again"
+            )
+        return result
 
     def _is_receiving(self, now: Now) -> bool:
         """Return True if a member has recently sent some of the states, and the rest is worth waiting for.

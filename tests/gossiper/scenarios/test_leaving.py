@@ -387,6 +387,17 @@ async def test_departed_member_needs_rejoin_at_any_address(cluster: Members, dep
     await cluster.restart(c, rejoin=False)
 
 
+@cluster_of(3)
+async def test_replacement_fails_if_the_cluster_dies_before_it_has_convicted_the_target(cluster: Members) -> None:
+    a, b, c = cluster.nodes
+    start = asyncio.create_task(start_replacement(cluster, c))
+    await asyncio.sleep(2)
+    for node in (a, b, c):
+        await cluster.kill(node)
+    with pytest.raises(JoinError, match="again"):
+        await asyncio.wait_for(start, 300)
+
+
 @cluster_of(2)
 async def test_previous_values_omit_those_that_have_expired(cluster: Members) -> None:
     _, b = cluster.nodes
