@@ -42,6 +42,7 @@ from gossiper.core.application_states import (
     GONE_EXPIRE_SECONDS,
     GONE_STATUSES,
     JOINED_STATUSES,
+    STOPPED_STATUSES,
     ApplicationState,
     Status,
     parse_expiry_ms,
@@ -160,6 +161,8 @@ class ClusterState:
         """The endpoint that owns each host id."""
         self._restored_endpoints: dict[str, list[str]] = {}
         """The endpoints that ``restore_peers`` added, by host id."""
+        self._overdue_heartbeats: dict[str, tuple[int, int]] = {}
+        """The generation and heartbeat with which each endpoint was first rejected by ``_screen_overdue_state``."""
         self._events: list[Event] = []
         self._new_endpoint_budget = ENDPOINTS_MAX
         """The number of new endpoints that the current message may still add."""
@@ -339,7 +342,7 @@ class ClusterState:
         self._record_heartbeats(slots[is_accepted], heartbeats[is_accepted], self.table.find_slot(sender))
 
     def _apply_one(self, state: EndpointState, sender: str, *, is_saved: bool) -> bool:
-        reason = self._find_rejection_reason(state)
+        reason = self._find_rejection_reason(state) or self._screen_overdue_state(state, sender)
         if reason is not None:
             self.rejected[reason] += 1
             return False
@@ -388,6 +391,28 @@ class ClusterState:
         if parse_status(status) in GONE_STATUSES and parse_expiry_ms(status, now.wall) <= now.wall_ms:
             return "expired"
         return None
+
+    def _screen_overdue_state(self, state: EndpointState, sender: str) -> str | None:
+        """Return a rejection reason if ``state`` would add an endpoint that is already due to be forgotten.
+
+        A node keeps each endpoint for a while after it learns of it. If newcomers accepted such a state, they would
+        pass a dead member on to each other forever, and back to the members that have forgotten it.
+        """
+        slot, status = self.table.find_slot(state.endpoint), parse_status(state.get(ApplicationState.STATUS))
+        if (slot is not None and self.table.generation[slot]) or status in GONE_STATUSES:
+            return None
+        alive_until = state.generation + state.heartbeat * state.interval_ms / 1000
+        is_overdue = self.now.wall - alive_until > self._forget_seconds
+        # A wrong clock on either side makes a live member look overdue, so any evidence that it runs overrides the age.
+        heartbeat = (state.generation, state.heartbeat)
+        first_heartbeat = self._overdue_heartbeats.pop(state.endpoint, heartbeat)
+        is_admitted = self.uses_monitors and state.verdict % 2 == 1 and status not in STOPPED_STATUSES
+        if not is_overdue or sender == state.endpoint or is_admitted or heartbeat > first_heartbeat:
+            return None
+        self._overdue_heartbeats[state.endpoint] = first_heartbeat
+        if len(self._overdue_heartbeats) > ENDPOINTS_MAX:
+            del self._overdue_heartbeats[next(iter(self._overdue_heartbeats))]
+        return "expired"
 
     def is_known(self, state: EndpointState) -> bool:
         """Return True if ``state`` is not newer than the one that this node has for its endpoint."""
@@ -733,10 +758,11 @@ class ClusterState:
             interval_seconds = max(int(table.interval_ms[self.local_slot]), int(table.interval_ms[slot])) / 1000
             is_joining = (table.is_guest | is_unconfirmed)[slot] and ApplicationState.STATUS in table.states[slot]
             timeout_seconds = interval_seconds * (JOINING_SILENCE_INTERVALS if is_joining else GUEST_SILENCE_INTERVALS)
+            # An address waits long for its state, unless that has arrived and was overdue.
+            if is_address_only[slot] and table.get_endpoint(slot) not in self._overdue_heartbeats:
+                timeout_seconds = min(GONE_EXPIRE_SECONDS, self._forget_seconds)
             silence_seconds = now - max(float(table.received_at[slot]), float(table.known_since[slot]))
-            if silence_seconds > (
-                min(GONE_EXPIRE_SECONDS, self._forget_seconds) if is_address_only[slot] else timeout_seconds
-            ):
+            if silence_seconds > timeout_seconds:
                 self._forget(slot, "silent", now + QUARANTINE_INTERVALS * interval_seconds)
 
     def _forget(self, slot: int, reason: str, quarantined_until: float) -> None:
