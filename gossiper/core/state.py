@@ -564,8 +564,8 @@ class ClusterState:
         return True
 
     def _get_notified_view(self, slot: int) -> EndpointView:
-        """Return the view last delivered to subscribers, including values whose expiry has not been reported yet."""
-        return self.get_view(slot, wall_ms=min(self.now.wall_ms, int(self.table.value_expiry_ms[slot]) - 1))
+        """Return the view last delivered to subscribers, however the wall clock has moved since."""
+        return self.get_view(slot, wall_ms=int(self.table.last_expiry_ms[slot]))
 
     def _change_states(self, slot: int, states: dict[str, VersionedValue], old: EndpointView) -> None:
         """Replace the application states of a slot, and emit ``StateChanged`` for keys that differ from ``old``."""
@@ -727,7 +727,9 @@ class ClusterState:
                 self._forget(slot, "expired", FOREVER)
         if len(self._get_slots()[2]):
             self._forget_silent_endpoints()
-        for slot in (table.value_expiry_ms <= now.wall_ms).nonzero()[0].tolist():
+        # A clock that steps back makes expired values visible again. Unless that is reported too, watchers miss them.
+        has_crossed_expiry = (table.value_expiry_ms <= now.wall_ms) | (table.last_expiry_ms > now.wall_ms)
+        for slot in has_crossed_expiry.nonzero()[0].tolist():
             self._change_states(slot, table.states[slot], self._get_notified_view(slot))
         self.quarantine.drop_expired(now.monotonic)
         if self.outdated:

@@ -103,6 +103,8 @@ class EndpointTable:
         """The wall-clock time at which an endpoint that left or was removed is forgotten."""
         self.value_expiry_ms = _new_column(np.int64, NO_EXPIRY)
         """The wall-clock time at which the endpoint's next value expires."""
+        self.last_expiry_ms = _new_column(np.int64, 0)
+        """The wall-clock time at which the endpoint's latest expired value expired, or 0 if there is none."""
 
         # Failure detection. Times are in seconds on the local monotonic clock.
         self._liveness = _new_column(np.int8, LivenessCode.UNKNOWN)
@@ -359,6 +361,8 @@ class EndpointTable:
         self.has_hidden_values[slot] = bool(hidden_values) or ApplicationState.SIGNATURE in states
         expiries = (value.expires_at_ms for value in hidden_values if value.expires_at_ms > wall_ms)
         self.value_expiry_ms[slot] = min(expiries, default=NO_EXPIRY)
+        past_expiries = (value.expires_at_ms for value in hidden_values if value.expires_at_ms <= wall_ms)
+        self.last_expiry_ms[slot] = max(past_expiries, default=0)
 
     def get_view(self, slot: int, wall_ms: int) -> EndpointView:
         """Return an immutable snapshot of a slot, omitting values that are deleted or expired as of ``wall_ms``."""
