@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gossiper.core.application_states import ApplicationState, ReplacedNode, parse_replaces, parse_status
+from gossiper.core.application_states import ApplicationState, ReplacedNode, Status, parse_replaces, parse_status
 from gossiper.core.messages import Liveness, States, UserEvent, VersionedValue
 
 Where = tuple[tuple[str, str], ...]
@@ -82,13 +82,18 @@ class EndpointView:
 
     @property
     def serving(self) -> bool:
-        """True if the endpoint reports that it can serve requests, or has not reported its health."""
+        """True unless the endpoint has the status BOOT or reports that it cannot serve requests."""
+        if self.status == Status.BOOT:
+            return False
         return (self.get(ApplicationState.HEALTH) or "serving").partition(",")[0] == "serving"
 
     @property
     def health_reason(self) -> str:
         """The reason why the endpoint is not serving, or an empty string if it is serving or gave no reason."""
-        return "" if self.serving else (self.get(ApplicationState.HEALTH) or "").partition(",")[2]
+        if self.serving:
+            return ""
+        reason = (self.get(ApplicationState.HEALTH) or "").partition(",")[2]
+        return reason or ("its status is BOOT" if self.status == Status.BOOT else "")
 
     @property
     def alive(self) -> bool:

@@ -108,13 +108,16 @@ class Member:
 
     @property
     def serving(self) -> bool:
-        """Whether the member can serve requests, which is assumed unless it reports otherwise."""
-        return self.values.get("HEALTH", "serving").partition(",")[0] == "serving"
+        """Whether the member can serve requests, which is assumed after BOOT unless it reports otherwise."""
+        return self.status != "BOOT" and self.values.get("HEALTH", "serving").partition(",")[0] == "serving"
 
     @property
     def health_reason(self) -> str | None:
         """The reason why the member cannot serve requests, or None if it is serving or gave no reason."""
-        return None if self.serving else self.values["HEALTH"].partition(",")[2] or None
+        if self.serving:
+            return None
+        reason = self.values.get("HEALTH", "").partition(",")[2]
+        return reason or ("its status is BOOT" if self.status == "BOOT" else None)
 
 
 def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None = None) -> list[Member]:
