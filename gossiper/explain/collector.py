@@ -50,15 +50,17 @@ _CONVICTION_REASONS: Final = {Reason.CONVICTED, Reason.UNREACHABLE, Reason.PROBA
 _CHANGE_KINDS_BY_REASON: Final = {
     Reason.RESPONSIVE: {"alive"},
     Reason.SUSPECTED: {"suspected"},
-    Reason.FORGOTTEN: {"forgotten", "replaced"},
+    Reason.FORGOTTEN: {"forgotten", "replaced", "moved"},
 }
 
 
-def resolve_endpoint(engine: GossipEngine, name: str) -> str:
+def resolve_endpoint(engine: GossipEngine, name: str, changes: History | None = None) -> str:
     """Return the endpoint for ``name``, which is a ``host:port``, a host with only one endpoint, or a host id.
 
+    The host ids of former members are looked up in ``changes``.
+
     Raises:
-        ValueError: ``name`` is malformed or matches several endpoints.
+        ValueError: ``name`` is malformed, matches several endpoints, or is a former member whose address was reused.
     """
     state = engine.state
     if (endpoint := _find_by_host_id(state, name)) is not None:
@@ -78,7 +80,26 @@ def resolve_endpoint(engine: GossipEngine, name: str) -> str:
         raise ValueError(f"{name} has {len(endpoints)} endpoints: {', '.join(endpoints)}; specify the port")
     if endpoints:
         return endpoints[0]
-    return _find_by_host_id(state, state.expand_host_id(name)) or host
+    endpoint = _find_by_host_id(state, state.expand_host_id(name))
+    if endpoint is None and changes is not None:
+        endpoint = _find_former_member(state, changes, name)
+    return endpoint or host
+
+
+def _find_former_member(state: ClusterState, changes: History, prefix: str) -> str | None:
+    departures = changes.find_departures(prefix)
+    if not departures:
+        return None
+    if len(departures) > 1:
+        raise ValueError(f"host id prefix {prefix!r} matches {len(departures)} former members; use a longer prefix")
+    [(host_id, (endpoint, record))] = departures.items()
+    # An explanation describes the latest node at an address, which must not be mistaken for the former member.
+    if endpoint in state.table or changes.get(endpoint)[-1] is not record:
+        raise ValueError(
+            f"{host_id} is no longer a member: it was {record.kind}, and another node has used its address since; "
+            f"specify {endpoint} to explain that node"
+        )
+    return endpoint
 
 
 def _find_by_host_id(state: ClusterState, host_id: str) -> str | None:

@@ -58,6 +58,8 @@ class HistoryRecord(NamedTuple):
     """The kind of record, with the same values as ``HistoryEntry.kind``."""
     reason: str = ""
     peers: tuple[str, ...] = ()
+    host_id: str | None = None
+    """The host id that left the view, if the record is of a member that was replaced or forgotten."""
 
 
 class History:
@@ -84,6 +86,16 @@ class History:
     def get(self, endpoint: str) -> tuple[HistoryRecord, ...]:
         """Return the records of ``endpoint``, oldest first."""
         return self._records.get(endpoint, ())
+
+    def find_departures(self, prefix: str) -> dict[str, tuple[str, HistoryRecord]]:
+        """Return the endpoint and the latest record of each departed host id that starts with ``prefix``."""
+        departures = [
+            (record.host_id, (endpoint, record))
+            for endpoint, records in self._records.items()
+            for record in records
+            if record.host_id and record.host_id.lower().startswith(prefix.lower())
+        ]
+        return dict(sorted(departures, key=lambda departure: departure[1][1].monotonic))
 
 
 class SilenceCurve(NamedTuple):
@@ -220,10 +232,12 @@ class Recorder:
                 self.changes.add(endpoint, HistoryRecord(now, "left"))
             case EndpointRemoved(endpoint, _, _, removed_by):
                 self.changes.add(endpoint, HistoryRecord(now, "removed", removed_by))
+            case EndpointReplaced(endpoint, old, new) if old.host_id == new.host_id:
+                self.changes.add(old.endpoint, HistoryRecord(now, "moved", peers=(endpoint,)))
             case EndpointReplaced(endpoint, old):
-                self.changes.add(old.endpoint, HistoryRecord(now, "replaced", peers=(endpoint,)))
-            case EndpointForgotten(endpoint, _, reason):
-                self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason))
+                self.changes.add(old.endpoint, HistoryRecord(now, "replaced", peers=(endpoint,), host_id=old.host_id))
+            case EndpointForgotten(endpoint, old, reason):
+                self.changes.add(endpoint, HistoryRecord(now, "forgotten", reason, host_id=old.host_id))
 
     def _save_silence_curve(self, endpoint: str, observers: tuple[str, ...], now: float) -> None:
         state = self._engine.state

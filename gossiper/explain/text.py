@@ -270,8 +270,10 @@ def _diagnose(explanation: Explanation) -> tuple[str, str]:
 
 def _describe_departure(explanation: Explanation) -> str:
     last_change = next(
-        (change for change in reversed(explanation.changes) if change.kind in {"forgotten", "replaced"}), None
+        (change for change in reversed(explanation.changes) if change.kind in {"forgotten", "replaced", "moved"}), None
     )
+    if last_change is not None and last_change.kind == "moved":
+        return f"the node has moved to {last_change.peers[0]}"
     if last_change is not None and last_change.kind == "replaced":
         return f"{last_change.peers[0]} has replaced it"
     return (

@@ -477,12 +477,13 @@ class AsyncGossiper(GossiperBase):
             The verdict, its reason and the supporting evidence.
 
         Raises:
-            ValueError: ``endpoint`` is malformed or matches several endpoints, or ``timeout_seconds`` is not above 0.
+            ValueError: ``endpoint`` is malformed, matches several endpoints or is the host id of a former member whose
+                address was reused, or ``timeout_seconds`` is not above 0.
             NotRunningError: The gossiper has not been started.
         """
         runner = self._runner
         timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
-        name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint))
+        name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint), runner.recorder.changes)
         # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
         # timeout.
         explanation = explain(runner.engine, runner.recorder, name, runner.clock())
