@@ -160,6 +160,8 @@ class GossiperBase:
     ) -> tuple[EndpointView, ...]:
         """List the endpoints that this node knows, including itself. Without filters, those that are down are included.
 
+        So are members that have left or were removed, for three days. Their ``status`` is "LEFT" or "removed".
+
         Args:
             where: Only members that publish all of these values are listed, as in ``{"role": "web"}``.
             serving: True lists only members that are alive and serving, and False only the others.
