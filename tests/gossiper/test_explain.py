@@ -118,7 +118,7 @@ def expire_node(cluster: Cluster) -> None:
     cluster.run(2)
 
 
-def replace_node(cluster: Cluster) -> None:
+def move_node(cluster: Cluster) -> None:
     crash_node(cluster)
     cluster.add("10.0.0.9:7000", host_id=f"host-{C}")
     cluster.run(6)
@@ -152,7 +152,7 @@ def cut_link_to_observer(cluster: Cluster) -> None:
         (remove_node, Reason.REMOVED, f"was REMOVED .*{B}.*--rejoin.*", False),
         (assassinate_node, Reason.REMOVED, f"was REMOVED .*{B}.*--rejoin.*", False),
         (expire_node, Reason.FORGOTTEN, r"is no longer a member: .*left.*removed.*", False),
-        (replace_node, Reason.FORGOTTEN, r"is no longer a member: 10.0.0.9:7000 .*replaced.*", False),
+        (move_node, Reason.FORGOTTEN, r".*moved.*10.0.0.9:7000.*", False),
     ],
 )
 def test_verdict_states_the_reason_and_the_remedy(

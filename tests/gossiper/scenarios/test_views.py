@@ -128,6 +128,7 @@ def test_replaced_member_is_explained_by_its_host_id_until_its_address_is_reused
             for name in (dead.host_id, dead.host_id[:-1]):
                 explanation = await observer.explain(name)
                 assert (explanation.endpoint, explanation.changes[-1].kind) == (dead.endpoint, "replaced")
+                assert "replaced" in format_explanation(explanation).partition("\n\n")[0]
             await cluster.start_node(dead.endpoint, data_dir=None, host_id="11111111-1111-4111-8111-111111111111")
             await cluster.converged()
             with pytest.raises(ValueError, match=dead.endpoint):
