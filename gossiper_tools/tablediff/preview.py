@@ -10,12 +10,13 @@ import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any, Final, TextIO
 
 import numpy as np
 
-from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target
-from gossiper_tools.tablediff.errors import Rejection, UnwritableRowsError
+from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, quote_value
+from gossiper_tools.tablediff.errors import Rejection, TablesError, UnwritableRowsError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
 from gossiper_tools.tablediff.schema import Field
@@ -38,8 +39,12 @@ _UNCHECKED: Final = Rejection("its foreign keys can be checked only after it is 
 _NEEDS_REINSERT: Final = Rejection("it must be deleted and inserted again, which --apply does")
 
 
-def preview(jobs: Sequence[TableJob], script: TextIO | None) -> None:
-    """Count the changes of ``jobs``, and write their statements to ``script``."""
+def preview(jobs: Sequence[TableJob], script: TextIO | None, *, is_display_only: bool) -> None:
+    """Count the changes of ``jobs``, and write their statements to ``script``.
+
+    Raises:
+        TablesError: A client would not run a statement as it is written, and the script is not only for display.
+    """
     referenced = _predict_rejections(jobs)
     if not (jobs := sort_parents_first(jobs)):
         return
@@ -59,8 +64,15 @@ def preview(jobs: Sequence[TableJob], script: TextIO | None) -> None:
             pass
         return
     script.write(_render_comment(f"for {target.database.display_name}; run it with: {target.script_hint}"))
-    for lines in (begin, statements, end):
-        script.writelines(f"{line};\n" for line in lines)
+    for statement in chain(begin, statements, end):
+        # The sqlite3 and mysql clients drop a carriage return at the end of a line, even within quotes. Values are
+        # escaped, but names and the definitions of triggers cannot be.
+        if "\r\n" in statement and not is_display_only:
+            raise TablesError(
+                f"no script can be written: a client would drop the carriage returns in {quote_value(statement)};"
+                " use --apply instead"
+            )
+        script.write(f"{statement};\n")
     for job in jobs:
         label = job.request.label
         script.writelines(_render_comment(f"{label}: {note}") for note in job.target.notes.values())

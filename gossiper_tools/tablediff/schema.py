@@ -200,11 +200,15 @@ def create_selections(
         return list(dict.fromkeys(_find_pair(name, all_pairs, tables[0]) for name in names))
 
     excluded, key = find_pairs(options.exclude_columns), find_pairs(options.key)
-    if conflicts := [pair for pair in key if pair in excluded]:
-        raise TableRejectedError(f"column {conflicts[0][0] or conflicts[0][1]} is part of --key and cannot be excluded")
+    listed = find_pairs(options.columns)
+    for first_name, second_name in excluded:
+        if (first_name, second_name) in (*key, *listed):
+            raise TableRejectedError(
+                f"column {first_name or second_name} is listed in --key or --columns, so it cannot be excluded"
+            )
     included = [pair for pair in all_pairs if pair not in excluded]
     key = key or _choose_key(tables, included)
-    others = [pair for pair in find_pairs(options.columns) or included if pair not in excluded and pair not in key]
+    others = [pair for pair in listed or included if pair not in key]
     if not key and not others:
         raise TableRejectedError(f"{tables[0].name} has no columns left to compare")
     field_pairs = [_create_fields(pair, tables) for pair in (*key, *others)]

@@ -122,7 +122,8 @@ def repair(
         DatabaseError: A database is unreachable or a query failed. Committed batches remain, and a note on the
             exception says how many rows they contain.
         TableRejectedError: The table cannot be repaired safely.
-        TablesError: Both URLs are the same database, and the repair might change its own source.
+        TablesError: Both URLs are the same database, and the repair might change its own source. Or a
+            statement cannot be written to ``sql`` exactly.
 
     Example:
         >>> import sqlite3
@@ -203,8 +204,8 @@ def repair_schema(
         ValueError: An argument is invalid, such as an empty selection.
         TypeError: A list of names was given as a single string, or ``apply`` is not a bool.
         DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
-        TablesError: There are no tables, an excluded or mapped table or column does not exist, or the repair might
-            change its own source.
+        TablesError: There are no tables, an excluded or mapped table or column does not exist, the repair might
+            change its own source, or a statement cannot be written to ``sql`` exactly.
 
     Example:
         >>> import sqlite3
@@ -240,11 +241,12 @@ def repair_schema(
 class RepairRun:
     """One repair or dry run of a list of tables. Its results remain available if it is interrupted."""
 
-    def __init__(self, *, apply: bool, sql: TextIO | None) -> None:
+    def __init__(self, *, apply: bool, sql: TextIO | None, is_display_only: bool = False) -> None:
         if not isinstance(apply, bool):  # The string "false" is true.
             raise TypeError(f"apply must be True or False, got {apply!r}")
         self._apply = apply
         self._sql = sql
+        self._is_display_only = is_display_only
         self._jobs: list[TableJob] = []
         self._step = "connecting"
 
@@ -294,7 +296,7 @@ class RepairRun:
                     self._write(fires_triggers=Risk.TRIGGERS in allow)
                 else:
                     self._plan()
-                    preview(self._jobs, self._sql)
+                    preview(self._jobs, self._sql, is_display_only=self._is_display_only)
                 return [self._build_result(job) for job in self._jobs]
         except BaseException as error:
             self._add_notes(error)
@@ -314,17 +316,21 @@ class RepairRun:
         """Check that no write can change a source, which is possible if both URLs are the same database.
 
         Raises:
-            TablesError: A source is also a target, or may show the rows of one.
+            TablesError: A write could reach a source.
         """
         pairs = [job.pair for job in self._list_active_jobs()]
         targets = [(pair.databases[settings.target], pair.selections[settings.target].table) for pair in pairs]
         written = {database.locate(table) for database, table in targets if not table.unwritable_reason}
         for pair in pairs:
-            table = pair.selections[settings.source].table
-            location = pair.databases[settings.source].locate(table)
-            if location in written:
+            source, table = pair.databases[settings.source], pair.selections[settings.source].table
+            location = source.locate(table)
+            if not any(database == location[0] for database, _ in written):
+                continue
+            if Risk.TRIGGERS in source.allowed_risks:
+                problem = "could be written by a trigger; omit --allow triggers, or read it from a copy elsewhere"
+            elif location in written:
                 problem = "would be both read and written"
-            elif table.unwritable_reason and any(database == location[0] for database, _ in written):
+            elif table.unwritable_reason:
                 problem = f"{table.unwritable_reason}, so it may show rows that would be written; copy it to a table"
             else:
                 continue

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import tempfile
@@ -29,6 +30,8 @@ _SQL_PREVIEW_WIDTH: Final = 500
 _SQL_FILE_MODE: Final = 0o600
 #: The number of bytes at the start of a file in which the header of a script is expected.
 _SQL_HEADER_BYTES_MAX: Final = 8_192
+#: The endings of the files that SQLite keeps next to a database. They are often missing or empty.
+_SQLITE_FILE_SUFFIXES: Final = ("-journal", "-wal", "-shm")
 _EPILOG: Final = """\b
 Exit status:
   0    all rows are now equal
@@ -77,7 +80,7 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
     # Buffer the SQL in a temporary file, so that a failure cannot leave a partial script that looks complete, and so
     # that the SQL does not interleave with the progress bar.
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as statements:
-        run = RepairRun(apply=apply, sql=None if apply else cast("TextIO", statements))
+        run = RepairRun(apply=apply, sql=None if apply else cast("TextIO", statements), is_display_only=sql is None)
         try:
             with show_progress(lambda: run.status):
                 results = run.execute((url_a, url_b), **options)
@@ -94,7 +97,11 @@ def repair_tables(url_a: str, url_b: str, *, apply: bool, sql: Path | None, outp
 
 def _check_script_path(path: Path | None) -> None:
     """Raise ``click.UsageError`` if the script would replace anything but an earlier script, such as a database."""
-    if path is not None and str(path) != "-" and path.is_file():
+    if path is None or str(path) == "-":
+        return
+    if os.path.realpath(path).lower().endswith(_SQLITE_FILE_SUFFIXES):
+        raise click.UsageError(f"--sql cannot write {path}, because SQLite would take it for a part of a database")
+    if path.is_file():
         with path.open("rb") as file:
             start = file.read(_SQL_HEADER_BYTES_MAX)
         if start and not SCRIPT_HEADER.match(start):

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
-from sql_servers import SqlServer, run_sql
+from sql_servers import NewDatabase, SqlServer, run_sql
 
 from gossiper_tools.tablediff import TableRejectedError, TablesError, compare, repair
 
@@ -70,8 +70,11 @@ DANGEROUS = {
 
 
 @pytest.mark.parametrize("name", [*HARMLESS, *DANGEROUS])
-def test_owners_code_does_not_run_as_the_administrator(postgresql: SqlServer, name: str) -> None:
-    a = postgresql.new_database(TABLE.format("int"), "insert into t values (1, 1)")
+def test_owners_code_does_not_run_as_the_administrator(
+    postgresql: SqlServer, new_database: NewDatabase, name: str
+) -> None:
+    allow = ["triggers"] if name == "trigger that always fires" else []  # This needs a source in another database.
+    a = new_database("sqlite" if allow else "postgresql", TABLE.format("int"), "insert into t values (1, 1)")
     b = postgresql.new_database()
     schema, owner, path = (
         b.rpartition("%3D")[2],
@@ -87,12 +90,12 @@ def test_owners_code_does_not_run_as_the_administrator(postgresql: SqlServer, na
         assert repair(a, b, table="t", source="A", apply=True, lag_seconds=0).completed
     else:
         with pytest.raises(TableRejectedError, match=f"{owner}.*owner-code"):
-            repair(a, b, table="t", source="A", apply=True, lag_seconds=0, allow=["triggers"])
+            repair(a, b, table="t", source="A", apply=True, lag_seconds=0, allow=allow)
         compare(a, as_owner, table="t", lag_seconds=0)
     assert not path.exists()
     if name in DANGEROUS:
         with suppress(TablesError):
-            repair(a, b, table="t", source="A", apply=True, lag_seconds=0, allow=["triggers", "owner-code"])
+            repair(a, b, table="t", source="A", apply=True, lag_seconds=0, allow=[*allow, "owner-code"])
         assert path.exists(), "the trap should be real"
 
 

@@ -194,7 +194,7 @@ def test_full_text_index_is_maintained_and_other_triggers_are_named(new_database
 
 @pytest.mark.slow
 def test_row_that_a_permitted_trigger_alters_is_rolled_back(new_database: NewDatabase) -> None:
-    a, b = create_table(new_database, M, "int", "1", "2"), create_table(new_database, M, "int")
+    a, b = create_table(new_database, "sqlite", "int", "1", "2"), create_table(new_database, M, "int")
     run_sql(b, "create trigger cap before insert on t for each row set new.v = least(new.v, 1)")
     result = apply_repair(a, b, allow=["triggers"])
     assert (result.inserted, result.remaining, "cap" in result.notes[0]) == (1, 1, True)

@@ -152,7 +152,8 @@ class Generator:
             runs_script=self._chance(0.2),
         )
         risks = []
-        if any(table.has_triggers for table in tables) and not example.can_suspend_triggers:
+        has_two_servers = self._engines[0] != self._engines[1]  # Within one database, this risk cannot be accepted.
+        if has_two_servers and any(table.has_triggers for table in tables) and not example.can_suspend_triggers:
             risks.append("triggers")
         if example.is_restricted and self._engines[TARGET] == MARIADB:
             risks.append("hidden-references")

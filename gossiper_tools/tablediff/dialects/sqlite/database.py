@@ -58,7 +58,7 @@ def connect(url: str, *, writable: bool) -> Sqlite:
         The open database.
 
     Raises:
-        DatabaseError: The file does not exist or cannot be opened, or SQLite is too old.
+        DatabaseError: The file does not exist or cannot be opened safely, or SQLite is too old.
     """
     display_name, location = strip_password(url), url.partition("://")[2]
     if sqlite3.sqlite_version_info < _VERSION_MIN:
@@ -66,6 +66,9 @@ def connect(url: str, *, writable: bool) -> Sqlite:
     path = Path(location[1:])
     if not path.is_file():
         raise DatabaseError(f"{display_name}: file {display_name.partition(':///')[2]} does not exist")
+    # Each name of a file has its own write-ahead log, so a write through one name can split the contents.
+    if writable and path.stat().st_nlink > 1:
+        raise DatabaseError(f"{display_name}: SQLite cannot safely write a file with hard links; remove the others")
     return Sqlite(path, display_name, writable=writable)
 
 

@@ -7,6 +7,7 @@ observe. Triggers that maintain a virtual table, such as a full-text index, are 
 from __future__ import annotations
 
 import math
+import re
 import sqlite3
 from collections.abc import Sequence
 from decimal import Decimal
@@ -33,6 +34,10 @@ _FOREIGN_KEYS_QUERY: Final = """select f.id, child.name, coalesce(parent.name, f
     left join sqlite_schema parent on parent.type = 'table' and parent.name = f."table" collate nocase
     left join pragma_table_xinfo(parent.name) p on iif(f."to" is null, p.pk = f.seq + 1, p.name = f."to" collate nocase)
     where child.type = 'table' and ? in (child.name, parent.name) order by f.seq"""
+#: The decimals that are short enough for SQLite to convert them to the nearest float.
+_SHORT_DECIMAL: Final = re.compile(r"-?\d{1,11}\.\d{1,4}")
+#: The exponent of the largest power of two that is an SQLite integer.
+_SHIFT_MAX: Final = 62
 
 
 def create_target(request: WriteRequest) -> Target:
@@ -167,7 +172,9 @@ class _SqliteTarget(Target):
             return f"cast(x'{parameter.encode(self._encoding, 'surrogateescape').hex()}' as text)"
         if isinstance(parameter, bytes):
             return f"x'{parameter.hex()}'"
-        return "null" if parameter is None else repr(parameter).replace("inf", "9e999")
+        if isinstance(parameter, float):
+            return _render_float(parameter)
+        return "null" if parameter is None else repr(parameter)
 
     def render_join(self, foreign_key: ForeignKey, parent_qualifier: str, child_qualifier: str) -> str:
         """Return the join condition. A foreign key applies the parent's affinity and collation to the child's value."""
@@ -188,6 +195,20 @@ class _SqliteTarget(Target):
 
     def render_script_frame(self) -> tuple[list[str], list[str]]:
         return ["pragma foreign_keys = off", "begin immediate"], ["commit"]
+
+
+def _render_float(value: float) -> str:
+    """Return SQL for exactly ``value``. SQLite can misround a long decimal, but scales by powers of two exactly."""
+    if math.isinf(value):
+        return "9e999" if value > 0 else "-9e999"
+    if _SHORT_DECIMAL.fullmatch(repr(value)):
+        return repr(value)
+    fraction, exponent = math.frexp(value)
+    mantissa, exponent = int(fraction * 2**53), exponent - 53
+    operator = "*" if exponent > 0 else "/"
+    count, rest = divmod(abs(exponent), _SHIFT_MAX)
+    scaling = "".join(f" {operator} {2**shift}" for shift in [rest] + [_SHIFT_MAX] * count)
+    return f"(/* {value!r} */ cast({mantissa} as real){scaling})"
 
 
 def _encode_number(value: Any) -> int | float | str:
