@@ -7,12 +7,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
 
 from antientropy.errors import ConfigError
-from antientropy.limits import SCRUB_PERIOD_SECONDS
+from antientropy.limits import SCRUB_PERIOD_SECONDS, VERSION_MAX
 from peerkit.settings import find_type_errors
 from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
 from peerkit.tls.identity import find_role_errors
+
+_DAY_SECONDS: Final = 86_400
+#: The inclusive minimum and maximum of each duration. A far longer timeout overflows gRPC's deadline and expires
+#: immediately.
+_DURATION_RANGES: Final = {
+    "rpc_timeout_seconds": (0.001, _DAY_SECONDS),
+    "purge_interval_seconds": (0.001, 366 * _DAY_SECONDS),
+    "propagation_delay_seconds": (0, 366 * _DAY_SECONDS),
+    "scrub_period_seconds": (0, 366 * _DAY_SECONDS),
+}
 
 
 def make_version_formatter(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
@@ -97,21 +108,18 @@ class RepairConfig:
             if (path := getattr(self, name)) is not None:
                 object.__setattr__(self, name, Path(path))
         problems = [
-            f"{name} must be greater than 0, got {getattr(self, name)}"
-            for name in ("rpc_timeout_seconds", "purge_interval_seconds")
-            if not getattr(self, name) > 0
-        ]
-        problems += [
-            f"{name} must be at least 0, got {getattr(self, name)}"
-            for name in ("propagation_delay_seconds", "scrub_period_seconds")
-            if not getattr(self, name) >= 0
+            f"{name} must be between {minimum} and {maximum}, got {getattr(self, name)}"
+            for name, (minimum, maximum) in _DURATION_RANGES.items()
+            if not minimum <= getattr(self, name) <= maximum
         ]
         if self.bytes_per_second is not None and not self.bytes_per_second > 0:
             problems.append(
                 f"bytes_per_second must be greater than 0, or None for no limit, got {self.bytes_per_second}"
             )
-        if self.version_at is not None and not isinstance(version := self.version_at(time.time()), int):
-            problems.append(f"version_at must return an integer, got {version!r}")
+        if self.version_at is not None:
+            version: object = self.version_at(time.time())
+            if not isinstance(version, int) or not 0 <= version <= VERSION_MAX:
+                problems.append(f"version_at must return an integer from 0 to {VERSION_MAX}, got {version!r}")
         problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
         if problems:
             raise ConfigError(problems)

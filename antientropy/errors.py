@@ -20,7 +20,7 @@ class ConfigError(AntiEntropyError):
 
 
 class StoreError(AntiEntropyError):
-    """A store operation was rejected or failed. No rows were applied, and the store remains usable."""
+    """A store operation was rejected or failed. No rows were applied. A store that is not corrupt remains usable."""
 
 
 class StoreFullError(StoreError):

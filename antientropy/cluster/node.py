@@ -28,7 +28,7 @@ from antientropy.repair.scheduler import RepairScheduler
 from antientropy.repair.service import RepairService
 from antientropy.replica.indexed import Replica
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError
+from gossiper import AsyncGossiper, DeliveryError, GossipError
 from gossiper.admin import Application, GossipAdmin
 from peerkit.logs import get_logger
 from peerkit.rpc.admission import OnMalformed
@@ -165,6 +165,9 @@ class ReplicaNode:
             if self._on_joined is not None:
                 await self._on_joined()
             await self._start_repair()
+            store_watcher = asyncio.create_task(self._watch_store(), name="antientropy store watcher")
+            self._exit_stack.push_async_callback(asyncio.wait, [store_watcher])
+            self._exit_stack.callback(store_watcher.cancel)
             await self.scheduler.start()
             self._exit_stack.push_async_callback(self.scheduler.stop)
             await self._start_listeners()
@@ -180,6 +183,16 @@ class ReplicaNode:
 
     async def _start_repair(self) -> None:
         await self.repair_service.start()
+
+    async def _watch_store(self) -> None:
+        """Report that this node is not serving once its store has failed, even if the application resets its health."""
+        gossiper = self.gossiper
+        while True:
+            await asyncio.sleep(gossiper.config.interval_seconds)
+            if self.store.failure is not None:
+                with suppress(GossipError):  # An operator may have disabled gossip.
+                    if (view := gossiper.member(gossiper.endpoint)) is not None and view.serving:
+                        gossiper.set_health(serving=False, reason="the store is corrupt; see the log of this node")
 
     async def _stop_gossiper(self) -> None:
         with suppress(DeliveryError):  # The gossiper has logged it, and the remaining resources must be released.

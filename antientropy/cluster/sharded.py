@@ -286,10 +286,12 @@ class ShardedNode(ReplicaNode):
 
     @property
     def failure(self) -> str | None:
-        """The reason why this node has stopped working, for example its removal by an operator, or None."""
+        """The reason why this node has stopped working, such as its removal or a corrupt store, or None."""
         ring = self._ring
         has_handed_off = ring.is_removed and ring.member.is_leaving and not any(ring.member.partitions)
-        return REMOVED_MESSAGE if ring.is_removed and not has_handed_off else self.gossiper.failure
+        if ring.is_removed and not has_handed_off:
+            return REMOVED_MESSAGE
+        return self.store.failure or self.gossiper.failure
 
     async def wait_stopped(self) -> str | None:
         """Wait until this node has been decommissioned, has failed or has been stopped. Then stop the process.

@@ -316,7 +316,7 @@ class SessionStateMachine:
         if self._last_stream is not None and len(self._last_stream.plan.lacks) != len(plan.lacks):
             # A peer has failed since, and the replicas have new numbers.
             self._clear_streamed()
-        if contradictions := self._find_contradictions(diffs_by_peer, plan):
+        if contradictions := self._find_contradictions(diffs_by_peer):
             return self._handle_contradictions(contradictions)
         in_flight = self._find_in_flight(plan)
         if self.mode is RepairMode.PREVIEW:
@@ -442,12 +442,9 @@ class SessionStateMachine:
         self.rows_conflicting += int(np.isin(plan.tokens[plan.conflicting], new_tokens).sum())
         self._counted_tokens = tokens
 
-    def _find_contradictions(self, diffs_by_peer: dict[str, DiffResult], plan: RepairPlan) -> dict[str, str]:
+    def _find_contradictions(self, diffs_by_peer: dict[str, DiffResult]) -> dict[str, str]:
         """Return a description for each peer whose diff contradicts the hashes or the last pass."""
         excused_tokens = np.fromiter(self._skipped_tokens, np.uint64)
-        if self._last_stream is not None:
-            # The source may have quarantined the winner instead of sending it.
-            excused_tokens = np.union1d(excused_tokens, self._last_stream.plan.find_lost(plan))
         contradictions = {}
         for endpoint, diff in diffs_by_peer.items():
             streamed = self._states[endpoint].streamed

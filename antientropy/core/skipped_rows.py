@@ -13,14 +13,12 @@ class SkippedRow:
 
     token: int
     key: bytes
-    """The key, or empty bytes if the row is unreadable."""
     reason: str
     """A printable predicate, such as "has 700,000 bytes, more than value_bytes_max (524,288)"."""
 
     def describe(self, endpoint: str) -> str:
         """Return a clause that names the row, the replica `endpoint` that skipped it, and the reason."""
-        name = repr(self.key) if self.key else f"at token {self.token}"
-        return f"row {name} on {endpoint} {self.reason}"
+        return f"row {self.key!r} on {endpoint} {self.reason}"
 
 
 @dataclass(slots=True)

@@ -267,11 +267,6 @@ class RepairPlan:
         delivered_tokens: NDArray[np.uint64] = tokens[is_delivered]
         return delivered_tokens
 
-    def find_lost(self, later: RepairPlan) -> NDArray[np.uint64]:
-        """Return the tokens of the `later` plan at which no replica has this plan's winner any longer."""
-        tokens, own, other = np.intersect1d(self.tokens, later.tokens, assume_unique=True, return_indices=True)
-        return tokens[_wins(self.winners.take(own), later.winners.take(other))]
-
     def is_settled(self, as_of: int) -> bool:
         """Return True if all writes older than version `as_of` have reached every replica or been superseded there.
 

@@ -2,8 +2,8 @@
 
 The scrub slowly rereads a store to find two kinds of corruption that comparing replicas cannot detect:
 
-- A row that no longer matches its digest. Replicas compare stored digests, so they would appear to be in sync forever.
-  The row is quarantined, and the next repair restores it.
+- A row that was damaged after it was indexed. Replicas compare their indexes, so they would appear to be in sync
+  forever. The store raises ``StoreCorruptError``.
 - An index that does not match the rows. The index is rebuilt.
 
 The scrub reads one bucket (1/256 of the token space) at a time. The number of the next bucket is saved in the store's
@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
@@ -190,7 +191,6 @@ class Maintenance:
             self._metrics.increment("antientropy_scrub_failures_total", keyspace=keyspace)
             raise
         self._metrics.increment("antientropy_scrub_rows_read_total", result.rows_read, keyspace=keyspace)
-        self._metrics.increment("antientropy_scrub_rows_damaged_total", result.rows_damaged, keyspace=keyspace)
         self._metrics.increment("antientropy_scrub_drifts_total", int(result.has_drifted), keyspace=keyspace)
         if result.bucket == BUCKETS - 1:
             await self._rotate_epoch(keyspace)
@@ -221,7 +221,6 @@ class BucketScrubReport:
 
     bucket: int
     rows_read: int
-    rows_damaged: int
     has_drifted: bool
     """Whether the index was inconsistent with the rows, in which case a rebuild has been started."""
 
@@ -233,7 +232,7 @@ def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
         The result for the bucket.
 
     Raises:
-        StoreError: The bucket could not be read. The next call continues with the following bucket.
+        StoreError: The bucket is damaged or could not be read. The next call continues with the following bucket.
     """
     position = replica.store.read_metadata(_SCRUB_POSITION_KEY)
     bucket = 0 if position is None else int.from_bytes(position, "big") % BUCKETS
@@ -244,33 +243,18 @@ def scrub_next_bucket(replica: Replica) -> BucketScrubReport:
 
 
 def scrub_bucket(replica: Replica, bucket: int) -> BucketScrubReport:
-    """Verify the rows and the index of one bucket, and quarantine any corrupt rows. This function blocks.
+    """Verify the rows and the index of one bucket. This function blocks.
 
     Returns:
         The result for the bucket.
 
     Raises:
-        StoreError: The bucket could not be read.
+        StoreError: The bucket is damaged or could not be read.
     """
-    rows_read, corrupt_keys = 0, list[bytes]()
-    reader = replica.store.read()
-    try:
-        for batch in reader.scrub(node_range(BUCKET_LEVEL, bucket)):
-            rows_read += batch.rows
-            corrupt_keys += batch.corrupt_ids
-    finally:
-        reader.close()
-    if corrupt_keys and (quarantined_count := replica.store.quarantine(corrupt_keys)):
-        logger.warning("scrub: quarantined %d corrupt rows; the next repair will restore them", quarantined_count)
-    elif corrupt_keys:
-        logger.warning(
-            "scrub: found %d corrupt rows, such as %r, but the store did not quarantine them; "
-            "repairs skip them until they are overwritten",
-            len(corrupt_keys),
-            corrupt_keys[0],
-        )
+    with closing(replica.store.read()) as reader:
+        rows_read = reader.scrub(node_range(BUCKET_LEVEL, bucket))
     has_drifted = not replica.verify_bucket(bucket)
     if has_drifted:
         logger.warning("scrub: the index does not match the rows; rebuilding it")
         replica.rebuild()
-    return BucketScrubReport(bucket, rows_read, len(corrupt_keys), has_drifted)
+    return BucketScrubReport(bucket, rows_read, has_drifted)

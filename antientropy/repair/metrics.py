@@ -26,11 +26,10 @@ TEXTS: Final = MappingProxyType(
         "antientropy_throttled_bytes_total": "Bytes that passed through the repair_bytes_per_second throttle.",
         "antientropy_throttle_wait_seconds_total": "Time that repairs spent waiting for the throttle, in seconds.",
         "antientropy_scrub_rows_read_total{keyspace}": "Rows read and verified by the scrub.",
-        "antientropy_scrub_rows_damaged_total{keyspace}": "Corrupt rows found by the scrub. The next repair restores "
-        "them. Should stay at 0.",
         "antientropy_scrub_drifts_total{keyspace}": "Times the scrub found that the index did not match the rows. "
         "Should stay at 0.",
-        "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub could not read. Should stay at 0.",
+        "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub found damaged or could not read. "
+        "Should stay at 0.",
         "antientropy_tls_optional": "1 while tls_optional lets callers without a certificate read and write rows, "
         "otherwise 0.",
         "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",

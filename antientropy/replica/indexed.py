@@ -132,7 +132,7 @@ class ReplicaSnapshot:
 
         Raises:
             StoreClosedError: The snapshot or the store has been closed.
-            StoreCorruptError: The token, version or digest of a row is unreadable.
+            StoreCorruptError: The store is damaged.
         """
         for part in self._undo_log.read_digests(self._store, clip_ranges(ranges, self.token_range)):
             live_rows = part.take(~find_expired(part, self.purge_watermarks))

@@ -16,14 +16,10 @@ from numpy.typing import NDArray
 
 from antientropy.core.rows import Row
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import is_row_expired, zero_versions
-from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
+from antientropy.errors import RowRejectedError
 from antientropy.limits import CHUNK_BYTES_MAX
 from antientropy.stores.base import RowStore, check_row
-from peerkit.logs import get_logger
-
-logger = get_logger(__name__)
 
 #: The maximum number of tokens per reader. A page takes a few milliseconds to read.
 _PAGE_TOKENS_MAX: Final = 1_024
@@ -39,13 +35,10 @@ def read_rows(
 ) -> Iterator[Row]:
     """Read the current rows at the given tokens. No reader is open while the caller holds a row.
 
-    A corrupt row is quarantined if possible. The next comparison then finds that it is missing, and restores it from
-    another replica.
-
     Args:
         store: The store to read.
         tokens: The tokens in ascending order.
-        skipped: The collection that receives the rows that are too large, invalid, or corrupt and not quarantined.
+        skipped: The collection that receives the rows that are too large or invalid.
         purge_watermarks: One version per bucket, as a uint64 array of shape (256,). Older tombstones are omitted.
 
     Yields:
@@ -55,7 +48,7 @@ def read_rows(
         StoreError: The store cannot be read.
     """
     watermarks = (zero_versions() if purge_watermarks is None else purge_watermarks).tolist()
-    for page in _read_pages(store, tokens, skipped):
+    for page in _read_pages(store, tokens):
         for row in page:
             if problem := _find_problem(row, store.value_bytes_max):
                 skipped.add(row.token, row.key, problem)
@@ -63,25 +56,12 @@ def read_rows(
                 yield row
 
 
-def _read_pages(store: RowStore, tokens: Sequence[int], skipped: SkippedRows) -> Iterator[list[Row]]:
-    start, page_size, quarantined_token = 0, _FIRST_PAGE_TOKENS, -1
+def _read_pages(store: RowStore, tokens: Sequence[int]) -> Iterator[list[Row]]:
+    start, page_size = 0, _FIRST_PAGE_TOKENS
     while page_tokens := tokens[start : start + page_size]:
-        try:
-            rows, token_count = _read_page(store, page_tokens)
-        except StoreCorruptError as error:
-            # Halve the page until it contains only the corrupt row.
-            page_size = max(1, len(page_tokens) // 2)
-            if len(page_tokens) > 1:
-                continue
-            if page_tokens[0] != quarantined_token and _quarantine(store, page_tokens[0]):
-                # Read the token again, because it may have other rows.
-                quarantined_token = page_tokens[0]
-            else:
-                skipped.add(page_tokens[0], b"", f"is corrupt and cannot be quarantined: {error}")
-                start += 1
-        else:
-            start, page_size = start + token_count, min(2 * token_count, _PAGE_TOKENS_MAX)
-            yield rows
+        rows, token_count = _read_page(store, page_tokens)
+        start, page_size = start + token_count, min(2 * token_count, _PAGE_TOKENS_MAX)
+        yield rows
 
 
 def _read_page(store: RowStore, tokens: Sequence[int]) -> tuple[list[Row], int]:
@@ -95,22 +75,6 @@ def _read_page(store: RowStore, tokens: Sequence[int]) -> tuple[list[Row], int]:
             rows.append(row)
             page_bytes += len(row.key) + len(row.value)
     return rows, len(tokens)
-
-
-def _quarantine(store: RowStore, token: int) -> bool:
-    """Quarantine the corrupt rows at ``token``, and return False if the store failed."""
-    with closing(store.read()) as reader:
-        row_ids = [row_id for batch in reader.scrub(TokenRange(token, token)) for row_id in batch.corrupt_ids]
-    try:
-        count = store.quarantine(row_ids)
-    except StoreClosedError:
-        raise
-    except StoreError as error:
-        logger.warning("failed to quarantine the damaged row at token %d: %s", token, error)
-        return False
-    if count:
-        logger.warning("quarantined %d damaged rows; the next repair restores them if another replica has them", count)
-    return True
 
 
 def apply_rows(store: RowStore, rows: Sequence[Row], skipped: SkippedRows) -> int:

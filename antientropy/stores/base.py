@@ -135,17 +135,6 @@ class StoreTransaction(Protocol):
         ...
 
 
-class ScrubResult(NamedTuple):
-    """The result of verifying a batch of rows against their digests."""
-
-    rows: int
-    """The number of rows verified."""
-    row_bytes: int
-    """The total size of these rows, in bytes."""
-    corrupt_ids: tuple[bytes, ...]
-    """The identifiers of the rows that do not match their digest, as :meth:`RowStore.quarantine` expects them."""
-
-
 class RowStore(ABC):
     """A thread-safe set of rows with at most one row per key. Subclass it to keep the rows in your own storage.
 
@@ -217,18 +206,10 @@ class RowStore(ABC):
     def stored_bytes(self) -> int:
         """The storage space that the rows use, in bytes."""
 
-    def quarantine(self, row_ids: Sequence[bytes]) -> int:  # noqa: ARG002 - for subclasses
-        """Remove corrupt rows, so that repair can replace them. By default, they are kept and repairs report them.
-
-        An override must check that each row is still corrupt, and remove it with ``_remove_rows``.
-
-        Args:
-            row_ids: The identifiers that :meth:`RowReader.scrub` reported, which are row keys by default.
-
-        Returns:
-            The number of rows removed.
-        """
-        return 0
+    @property
+    def failure(self) -> str | None:
+        """The reason why this store has failed for good, or None. A node whose store has failed is not ready."""
+        return None
 
     # --- the rules ---
 
@@ -576,24 +557,21 @@ class RowReader(ABC):
         Raises:
             StoreCorruptError: A row does not match its digest.
         """
-        for header, row in self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens)):
-            if row.digest != header.digest:
-                raise StoreCorruptError(
-                    f"the row {header.key!r} at token {header.token} does not match its digest; scrub this replica"
-                )
-            yield row
+        yield from self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens))
 
-    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
+    def scrub(self, token_range: TokenRange) -> int:
         """Verify all rows in a range against their digests.
 
         Args:
             token_range: The range to verify.
 
-        Yields:
-            One result per row. A corrupt row is identified by its key.
+        Returns:
+            The number of rows verified.
+
+        Raises:
+            StoreCorruptError: A row does not match its digest.
         """
-        for header, row in self._iterate_locked(self._load_rows([token_range])):
-            yield ScrubResult(1, len(row.key) + len(row.value), () if row.digest == header.digest else (header.key,))
+        return sum(1 for _ in self._iterate_locked(self._load_rows([token_range])))
 
     def close(self) -> None:
         """Release the snapshot, after waiting for any read in another thread. Closing it again has no effect."""
@@ -602,8 +580,16 @@ class RowReader(ABC):
                 self._is_closed = True
                 self.release()
 
-    def _load_rows(self, ranges: Iterable[TokenRange]) -> Iterator[tuple[RowHeader, Row]]:
-        return ((header, self.load_row(header)) for part in ranges for header in self.iter_headers(part))
+    def _load_rows(self, ranges: Iterable[TokenRange]) -> Iterator[Row]:
+        for token_range in ranges:
+            for header in self.iter_headers(token_range):
+                row = self.load_row(header)
+                if row.digest != header.digest:
+                    raise StoreCorruptError(
+                        f"the store is corrupt (the row {header.key!r} does not match its digest); "
+                        "replace it with an empty store, which the other replicas will fill"
+                    )
+                yield row
 
     def _read_chunks(self, list_headers: Callable[[], Iterator[RowHeader]]) -> Iterator[RowDigests]:
         def split() -> Iterator[RowDigests]:

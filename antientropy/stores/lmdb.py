@@ -6,8 +6,9 @@ LMDB allows one writer and any number of readers at a time. :mod:`antientropy.st
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from types import TracebackType
 from typing import Final
@@ -17,159 +18,87 @@ import lmdb
 from antientropy.core import hashing
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import StoreClosedError, StoreCorruptError, StoreError
+from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
 from antientropy.stores.base import RowHeader, RowStore
 from antientropy.stores.enforcement import EnforcedWatermarks
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
-    REBUILD_ADVICE,
     ROW_HEADER,
     TOKEN,
-    TOMBSTONE_FLAG,
     VERSION_KEY,
     Databases,
     LmdbReader,
     check_data_file,
-    decode_verified_row,
-    is_intact,
+    decode_header,
+    decode_row,
+    encode_index_key,
+    encode_index_start,
+    encode_row_key,
+    encode_span,
+    find_tombstone,
+    guard_access,
     lock_directory,
     open_databases,
     reserve_lock_file,
-    tombstone_index_key,
     translate_errors,
 )
+from antientropy.stores.lmdb_records import DamageError, DamageGuard, Table, verify_record
 
 
 class LmdbTransaction:
-    """A :class:`~antientropy.StoreTransaction` over a write transaction that uses ``rows`` and ``buffers=True``."""
+    """A :class:`~antientropy.StoreTransaction` over an LMDB write transaction."""
 
-    def __init__(self, transaction: lmdb.Transaction[memoryview[int]], databases: Databases) -> None:
-        self._transaction = transaction
-        self._databases = databases
-        self._corrupt_tokens: set[bytes] = set()
-        """The tokens of the removed rows whose headers cannot be trusted to locate their tombstone index entries."""
+    def __init__(self, transaction: lmdb.Transaction[bytes], databases: Databases) -> None:
+        self._rows = Table(transaction, databases.rows)
+        self._tombstones = Table(transaction, databases.tombstones)
+        self._metadata = Table(transaction, databases.metadata)
         self.version_max = 0
         """The highest version that this transaction has written."""
 
     def get_header(self, token: int, key: bytes) -> RowHeader | None:
-        """Return the header of a row. A record without a header was never indexed, so it counts as missing."""
-        record = self._transaction.get(TOKEN.pack(token) + key)
-        if record is None or len(record) < ROW_HEADER.size:
-            return None
-        version, _, digest = ROW_HEADER.unpack_from(record)
-        return RowHeader(token, key, version, digest)
+        """Return the header of a row, or None if the key is not stored."""
+        payload = self._rows.get(encode_row_key(token, key))
+        return None if payload is None else RowHeader(token, key, *ROW_HEADER.unpack_from(payload))
 
     def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
-        """Yield the headers of the rows in a range, and quarantine the records that have no header."""
-        for db_key in self._iter_keys(self._databases.rows, TOKEN.pack(token_range.first)):
-            token = TOKEN.unpack_from(db_key)[0]
-            if token > token_range.last:
-                return
-            if (header := self.get_header(token, db_key[TOKEN.size :])) is None:
-                self.quarantine_if_corrupt(db_key)
-            else:
-                yield header
+        """Yield the headers of the rows in a range."""
+        for entry in self._rows.walk(*encode_span(token_range.first, token_range.last)):
+            yield decode_header(*entry)
 
     def iter_tombstones(self, after: RowHeader | None) -> Iterator[RowHeader]:
-        """Yield the headers of the tombstones that follow `after`, and remove the index entries that have no row."""
-        # The suffix sorts after every digest.
-        start = b"\0" if after is None else TOKEN.pack(after.version) + TOKEN.pack(after.token) + b"\xff" * 17
-        for index_key in self._iter_keys(self._databases.tombstones, start):
-            if (header := self._find_tombstone(index_key)) is None:
-                self._transaction.delete(index_key, db=self._databases.tombstones)
-            else:
-                yield header
-
-    def _iter_keys(self, database: lmdb._Database, start: bytes) -> Iterator[bytes]:
-        """Yield the keys from `start` on. The caller may delete them, because no cursor is kept between keys."""
-        while True:
-            with self._transaction.cursor(db=database) as cursor:
-                if not cursor.set_range(start):
-                    return
-                db_key = bytes(cursor.key())
-            yield db_key
-            start = db_key + b"\0"
-
-    def _find_tombstone(self, index_key: bytes) -> RowHeader | None:
-        """Return the header of the row that a tombstone index entry refers to, or None if there is no such row."""
-        version, token = TOKEN.unpack_from(index_key)[0], index_key[TOKEN.size : 2 * TOKEN.size]
-        digest = index_key[2 * TOKEN.size :]
-        record = ROW_HEADER.pack(version, TOMBSTONE_FLAG, digest)
-        with self._transaction.cursor() as cursor:
-            has_entry = cursor.set_range(token)
-            while has_entry and bytes(cursor.key()[: TOKEN.size]) == token:
-                if bytes(cursor.value()[: ROW_HEADER.size]) == record:
-                    return RowHeader(TOKEN.unpack(token)[0], bytes(cursor.key()[TOKEN.size :]), version, digest)
-                has_entry = cursor.next()
-        return None
+        """Yield the headers of the tombstones that follow `after`."""
+        for index_key, _ in self._tombstones.walk(encode_index_start(after)):
+            yield find_tombstone(self._rows, index_key)
 
     def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
         """Store a row, and update the tombstone index."""
         token, key, version, digest = header
-        db_key = TOKEN.pack(token) + key
         if previous is not None and previous.deleted:
-            self._remove_index_entry(db_key, previous)
-        self._transaction.put(
-            db_key, ROW_HEADER.pack(version, TOMBSTONE_FLAG if row.deleted else 0, digest) + row.value
-        )
+            self._tombstones.delete(encode_index_key(previous))
+        self._rows.put(encode_row_key(token, key), ROW_HEADER.pack(version, digest) + row.value)
         if row.deleted:
-            self._transaction.put(tombstone_index_key(version, db_key, digest), b"", db=self._databases.tombstones)
+            self._tombstones.replace(encode_index_key(header), b"")
         if version > self.version_max:  # noqa: PLR1730 - this is faster than max(), and runs for every row
             self.version_max = version
 
     def delete(self, header: RowHeader) -> None:
         """Remove a row and its entry in the tombstone index."""
-        db_key = TOKEN.pack(header.token) + header.key
-        record = self._transaction.get(db_key)
-        if record is not None and len(record) == ROW_HEADER.size and not is_intact(db_key, bytes(record)):
-            self._corrupt_tokens.add(db_key[: TOKEN.size])
-        self._transaction.delete(db_key)
+        self._rows.delete(encode_row_key(header.token, header.key))
         if header.deleted:
-            self._remove_index_entry(db_key, header)
-
-    def _remove_index_entry(self, db_key: bytes, header: RowHeader) -> None:
-        index_key = tombstone_index_key(header.version, db_key, header.digest)
-        self._transaction.delete(index_key, db=self._databases.tombstones)
+            self._tombstones.delete(encode_index_key(header))
 
     def put_metadata(self, name: str, value: bytes) -> None:
         """Store a metadata entry."""
-        self._transaction.put(name.encode(), value, db=self._databases.metadata)
-
-    def quarantine_if_corrupt(self, db_key: bytes) -> list[RowHeader] | None:
-        """Move a row to the quarantine database if it does not match its digest.
-
-        Returns:
-            None if the row was not moved. Otherwise, a list with its header, which is empty if it has none.
-        """
-        stored_record = self._transaction.get(db_key)
-        record = None if stored_record is None else bytes(stored_record)
-        if record is None or is_intact(db_key, record):
-            return None
-        header = self.get_header(TOKEN.unpack_from(db_key)[0], db_key[TOKEN.size :])
-        self._transaction.put(db_key, record, db=self._databases.quarantine)
-        self._transaction.delete(db_key)
-        self._corrupt_tokens.add(db_key[: TOKEN.size])
-        return [] if header is None else [header]
-
-    def remove_orphaned_index_entries(self) -> None:
-        """Remove the tombstone index entries of the corrupt rows that this transaction has removed."""
-        if not self._corrupt_tokens:
-            return
-        with self._transaction.cursor(db=self._databases.tombstones) as cursor:
-            index_keys = [
-                bytes(key) for key in cursor.iternext(values=False) if bytes(key[8:16]) in self._corrupt_tokens
-            ]
-        for index_key in index_keys:
-            if self._find_tombstone(index_key) is None:
-                self._transaction.delete(index_key, db=self._databases.tombstones)
+        self._metadata.replace(name.encode(), value)
 
 
 class LmdbRowStore(RowStore):
     """A durable, thread-safe :class:`~antientropy.RowStore` that keeps its rows in an LMDB environment.
 
-    Every read verifies its rows against their digests, and raises :class:`~antientropy.errors.StoreCorruptError` for a
-    damaged one. Otherwise a caller could write it to other replicas, where it would get a valid digest.
+    Every read and write verifies the checksums of the records that it uses. The first damaged record fails the whole
+    store: all further reads and writes raise :class:`~antientropy.errors.StoreCorruptError`, and it cannot be opened
+    again. Move its directory aside, and let repair fill a new store.
 
     Only the process that opened the store may use it, so a daemon must open it after its last fork. Once the store is
     closed, its methods raise :class:`~antientropy.errors.StoreClosedError`.
@@ -213,9 +142,12 @@ class LmdbRowStore(RowStore):
         self._closed = False
         self._reads_finished = threading.Condition()
         self._active_reads = 0
+        self._guard = DamageGuard(self.path)
         self._owner_lock = lock_directory(self.path)
         try:
             with translate_errors(self.path, "open"):
+                self._guard.load()
+                self._guard.check()
                 reserve_lock_file(self.path)
                 check_data_file(self.path)
                 self._environment = lmdb.open(
@@ -234,6 +166,7 @@ class LmdbRowStore(RowStore):
             with translate_errors(self.path, "open"):
                 self._environment.reader_check()
                 self._databases = open_databases(self._environment, self.path)
+            with guard_access(self._guard, "open"):
                 self._load()
         except BaseException:
             self._environment.close()
@@ -241,16 +174,41 @@ class LmdbRowStore(RowStore):
             raise
 
     def _load(self) -> None:
-        """Load the counters and the watermarks, without scanning the rows."""
+        """Load the counters and the watermarks, and verify all metadata, without scanning the rows."""
         databases = self._databases
         with self._environment.begin() as transaction:
             self._row_count: int = transaction.stat(databases.rows)["entries"]
             self._tombstone_count: int = transaction.stat(databases.tombstones)["entries"]
-            version_max = transaction.get(VERSION_KEY, db=databases.meta)
-            if version_max is None:
-                raise StoreCorruptError(f"{self.path}: the store's version_max entry is missing; {REBUILD_ADVICE}")
-            self._version_max: int = TOKEN.unpack(version_max)[0]
-            self._watermarks = EnforcedWatermarks(lambda name: transaction.get(name.encode(), db=databases.metadata))
+            self._version_max: int = TOKEN.unpack(Table(transaction, databases.meta).require(VERSION_KEY))[0]
+            metadata = dict(Table(transaction, databases.metadata).walk())
+        self._watermarks = EnforcedWatermarks(lambda name: metadata.get(name.encode()))
+
+    @staticmethod
+    def salvage(path: str | Path, on_row: Callable[[Row], object]) -> int:
+        """Read the intact rows of a damaged store without changing it. Use this only if no intact replica is left.
+
+        Args:
+            path: The directory of a store that is not open.
+            on_row: A function that receives each intact row and tombstone.
+
+        Returns:
+            The number of damaged rows that were skipped.
+
+        Raises:
+            StoreError: The files cannot be read, or LMDB's own structure is damaged.
+        """
+        path, intact_count = Path(path), 0
+        with translate_errors(path, "read"):
+            check_data_file(path)
+            with lmdb.open(str(path), max_dbs=DATABASES_MAX, readonly=True, lock=False) as environment:
+                database = environment.open_db(b"rows", create=False)
+                with environment.begin(db=database) as transaction:
+                    for db_key, record in transaction.cursor():
+                        with suppress(DamageError):
+                            on_row(decode_row(db_key, verify_record(db_key, record)))
+                            intact_count += 1
+                    row_count: int = transaction.stat(database)["entries"]
+        return row_count - intact_count
 
     def __enter__(self) -> LmdbRowStore:
         return self
@@ -280,53 +238,16 @@ class LmdbRowStore(RowStore):
         """Run a write transaction and update the counters. If it changes nothing, LMDB neither writes nor syncs."""
         self._check_open()
         databases = self._databases
-        with (
-            translate_errors(self.path, "write"),
-            self._environment.begin(db=databases.rows, write=True, buffers=True) as lmdb_transaction,
-        ):
+        with guard_access(self._guard, "write"), self._environment.begin(write=True) as lmdb_transaction:
             transaction = LmdbTransaction(lmdb_transaction, databases)
             yield transaction
-            transaction.remove_orphaned_index_entries()
             if transaction.version_max > self._version_max:
-                lmdb_transaction.put(VERSION_KEY, TOKEN.pack(transaction.version_max), db=databases.meta)
+                Table(lmdb_transaction, databases.meta).replace(VERSION_KEY, TOKEN.pack(transaction.version_max))
             row_count = lmdb_transaction.stat(databases.rows)["entries"]
             tombstone_count = lmdb_transaction.stat(databases.tombstones)["entries"]
+            self._guard.check()  # A reader may have found damage in the meantime.
         self._row_count, self._tombstone_count = row_count, tombstone_count
         self._version_max = max(self._version_max, transaction.version_max)
-
-    def quarantine(self, row_ids: Sequence[bytes]) -> int:
-        """Move rows that do not match their digest to the quarantine database, so that repair can replace them.
-
-        Args:
-            row_ids: The identifiers that a scrub reported. Rows that are no longer corrupt are kept.
-
-        Returns:
-            The number of rows moved.
-
-        Raises:
-            StoreError: A write failed.
-        """
-        quarantined_count = 0
-        for first in range(0, len(row_ids), self._rows_per_slice):
-            with self._fair_lock.hold():
-                with self._begin_write() as transaction:
-                    results = map(transaction.quarantine_if_corrupt, row_ids[first : first + self._rows_per_slice])
-                    moved_rows = [headers for headers in results if headers is not None]
-                self._report_changes([], [header for headers in moved_rows for header in headers])
-            quarantined_count += len(moved_rows)
-        return quarantined_count
-
-    def read_quarantined(self) -> dict[bytes, bytes]:
-        """Read the quarantined rows.
-
-        Returns:
-            A mapping from row key to raw record (header and value).
-
-        Raises:
-            StoreError: The read failed.
-        """
-        with self._read_transaction() as transaction, transaction.cursor(db=self._databases.quarantine) as cursor:
-            return {db_key[TOKEN.size :]: record for db_key, record in cursor}
 
     def read_metadata(self, name: str) -> bytes | None:
         """Read a metadata entry.
@@ -340,14 +261,14 @@ class LmdbRowStore(RowStore):
         Raises:
             StoreError: The read failed.
         """
-        with self._read_transaction() as transaction:
-            return transaction.get(name.encode(), db=self._databases.metadata)
+        with self._read_table(self._databases.metadata) as metadata:
+            return metadata.get(name.encode())
 
     # --- reading ---
 
     def _open_reader(self) -> LmdbReader:
         self._check_open()
-        reader = LmdbReader(self.path, self._environment, self._databases, self._readers.discard)
+        reader = LmdbReader(self._guard, self._environment, self._databases, self._readers.discard)
         self._readers.add(reader)
         return reader
 
@@ -380,11 +301,11 @@ class LmdbRowStore(RowStore):
         if len(keys) > ROWS_PER_READ_MAX:
             raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
         rows: list[Row | None] = []
-        with self._read_transaction() as transaction:
+        with self._read_table(self._databases.rows) as table:
             for key in keys:
-                db_key = TOKEN.pack(hashing.token_of(key)) + key
-                record = transaction.get(db_key) if 0 < len(key) <= KEY_BYTES_MAX else None
-                rows.append(None if record is None else decode_verified_row(self.path, db_key, record))
+                db_key = encode_row_key(hashing.token_of(key), key)
+                payload = table.get(db_key) if 0 < len(key) <= KEY_BYTES_MAX else None
+                rows.append(None if payload is None else decode_row(db_key, payload))
         return rows
 
     def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
@@ -400,15 +321,11 @@ class LmdbRowStore(RowStore):
             StoreError: The read failed.
         """
         watermarks, versions = self._watermarks, []
-        with (
-            self._keep_open(),
-            translate_errors(self.path, "read"),
-            self._environment.begin(db=self._databases.rows, buffers=True) as transaction,
-        ):
+        with self._read_table(self._databases.rows) as table:
             for key in keys:
                 token = hashing.token_of(key)
-                record = transaction.get(TOKEN.pack(token) + key)
-                version = 0 if record is None or len(record) < ROW_HEADER.size else ROW_HEADER.unpack_from(record)[0]
+                payload = table.get(encode_row_key(token, key))
+                version = 0 if payload is None else ROW_HEADER.unpack_from(payload)[0]
                 versions.append(max(version, watermarks.get_write_fence(token)))
         return versions
 
@@ -429,20 +346,17 @@ class LmdbRowStore(RowStore):
             StoreError: The read failed.
         """
         scan_range = TokenRange.full() if token_range is None else token_range
-        start = TOKEN.pack(scan_range.first)
+        start, end = encode_span(scan_range.first, scan_range.last)
         if after_key is not None:
             # Appending a zero byte gives the smallest LMDB key that sorts after it.
-            start = max(start, TOKEN.pack(hashing.token_of(after_key)) + after_key + b"\0")
-        page: list[Row] = []
-        with self._read_transaction() as transaction, transaction.cursor() as cursor:
-            has_entry = cursor.set_range(start)
-            while has_entry and len(page) < min(limit, ROWS_PER_READ_MAX):
-                db_key = cursor.key()
-                if TOKEN.unpack_from(db_key)[0] > scan_range.last:
-                    break
-                page.append(decode_verified_row(self.path, db_key, cursor.value()))
-                has_entry = cursor.next()
-        return page
+            start = max(start, encode_row_key(hashing.token_of(after_key), after_key) + b"\0")
+        with self._read_table(self._databases.rows) as table, closing(table.walk(start, end)) as entries:
+            return [decode_row(*entry) for entry in islice(entries, max(0, min(limit, ROWS_PER_READ_MAX)))]
+
+    @property
+    def failure(self) -> str | None:
+        """The damage that has failed this store, with the remedy, or None."""
+        return self._guard.failure
 
     @property
     def row_count(self) -> int:
@@ -493,10 +407,6 @@ class LmdbRowStore(RowStore):
                 self._reads_finished.notify_all()
 
     @contextmanager
-    def _read_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
-        with (
-            self._keep_open(),
-            translate_errors(self.path, "read"),
-            self._environment.begin(db=self._databases.rows) as transaction,
-        ):
-            yield transaction
+    def _read_table(self, database: lmdb._Database) -> Iterator[Table]:
+        with self._keep_open(), guard_access(self._guard, "read"), self._environment.begin() as transaction:
+            yield Table(transaction, database)

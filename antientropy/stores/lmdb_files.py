@@ -1,12 +1,12 @@
 """The files of an LMDB store: their format, locking, integrity check, error translation and snapshot reader.
 
-A store has these databases, with all numbers in big-endian order:
+A store has these databases, with all numbers in big-endian order. Each record except the format name also has a
+checksum, which :mod:`antientropy.stores.lmdb_records` adds and verifies.
 
-- ``rows`` maps token (8 bytes) + key to a header and the value. The header has the version (8 bytes), flags (1 byte)
-  and digest (16 bytes). Rows are therefore in token order, and a scan reads digests without hashing anything.
+- ``rows`` maps token (8 bytes) + key to version (8 bytes) + digest (16 bytes) + value. Rows are therefore in token
+  order. The first bit of the digest marks a tombstone.
 - ``tombstones`` indexes the tombstones by version (8 bytes) + token (8 bytes) + digest (16 bytes), with empty values.
 - ``metadata`` holds the metadata entries.
-- ``quarantine`` holds the unmodified records of corrupt rows.
 - ``meta`` holds the format name and the highest version ever stored.
 
 When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` runs it in a subprocess.
@@ -20,13 +20,12 @@ import resource
 import struct
 import subprocess
 import sys
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 import lmdb
 import numpy as np
@@ -42,18 +41,17 @@ from antientropy.errors import (
     StoreReadOnlyError,
 )
 from antientropy.limits import DIGESTS_PER_CHUNK_MAX, LMDB_READERS_MAX
-from antientropy.stores.base import RowHeader, RowReader, ScrubResult
+from antientropy.stores.base import RowHeader, RowReader
+from antientropy.stores.lmdb_records import REBUILD_ADVICE, DamageError, DamageGuard, Table
 from peerkit.files import FileLock
 
-STORE_FORMAT: Final = b"antientropy rows 3"
+STORE_FORMAT: Final = b"antientropy rows 4"
 FORMAT_KEY: Final = b"format"
 VERSION_KEY: Final = b"version_max"
-_DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"metadata", b"quarantine")
+_DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"metadata")
 DATABASES_MAX: Final = len(_DATABASE_NAMES)
-ROW_HEADER: Final = struct.Struct(">QB16s")
+ROW_HEADER: Final = struct.Struct(">Q16s")
 TOKEN: Final = struct.Struct(">Q")
-#: The bit in a row header's flags byte that marks a tombstone.
-TOMBSTONE_FLAG: Final = 1
 #: The size of LMDB's lock file: a header and one slot per reader, as laid out by LMDB 0.9 on 64-bit systems. LMDB
 #: accepts a larger file, and then allows as many readers as fit.
 _LOCK_FILE_BYTES: Final = 256 + 64 * LMDB_READERS_MAX
@@ -61,13 +59,15 @@ _LOCK_FILE_BYTES: Final = 256 + 64 * LMDB_READERS_MAX
 _DISK_FREE_BYTES_MIN: Final = 16 * 1024 * 1024
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
-#: The remedy for a corrupt store. The directory is moved rather than deleted, because some rows may still be intact.
-REBUILD_ADVICE: Final = "move this directory aside and restart, so that the other replicas fill a new store"
 #: An LMDB meta page. The file starts with two, for the last two commits. The fields are the page header (skipped),
 #: magic number, version, address, map size, page size, the rest of the two main trees (skipped), last page and
 #: transaction id.
 _META_PAGE: Final = struct.Struct("=16xIIQQI92xQQ")
 _LMDB_MAGIC_NUMBER: Final = 0xBEEFC0DE
+_LMDB_DAMAGE_ERRORS: Final = (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.VersionMismatchError)
+
+#: The first LMDB key of a range, and the first key after it or None.
+Span = tuple[bytes, bytes | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,6 @@ class Databases:
     rows: lmdb._Database
     tombstones: lmdb._Database
     metadata: lmdb._Database
-    quarantine: lmdb._Database
 
 
 def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
@@ -92,7 +91,7 @@ def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
     if is_empty:
         with environment.begin(write=True) as transaction:
             databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASE_NAMES))
-            transaction.put(VERSION_KEY, TOKEN.pack(0), db=databases.meta)
+            Table(transaction, databases.meta).put(VERSION_KEY, TOKEN.pack(0))
             transaction.put(FORMAT_KEY, STORE_FORMAT, db=databases.meta)
         return databases
     stored_format = _read_format(environment, path)
@@ -114,9 +113,49 @@ def _read_format(environment: lmdb.Environment, path: Path) -> bytes | None:
     return stored_format
 
 
-def tombstone_index_key(version: int, db_key: bytes, digest: bytes) -> bytes:
-    """Return the key of a tombstone in the tombstone index, given the LMDB key of its row."""
-    return TOKEN.pack(version) + db_key[: TOKEN.size] + digest
+def encode_row_key(token: int, key: bytes) -> bytes:
+    """Return the LMDB key of a row."""
+    return TOKEN.pack(token) + key
+
+
+def encode_index_key(header: RowHeader) -> bytes:
+    """Return the key of a tombstone in the tombstone index."""
+    return TOKEN.pack(header.version) + TOKEN.pack(header.token) + header.digest
+
+
+def encode_span(first: int, last: int) -> Span:
+    """Return the span of the LMDB keys of the tokens from `first` to `last`."""
+    return TOKEN.pack(first), None if last == TOKEN_MAX else TOKEN.pack(last + 1)
+
+
+def encode_index_start(after: RowHeader | None) -> bytes:
+    """Return the index key at which the tombstones with a higher version and token than `after` start."""
+    # The suffix sorts after every digest.
+    return b"\0" if after is None else TOKEN.pack(after.version) + TOKEN.pack(after.token) + b"\xff" * 17
+
+
+def decode_header(db_key: bytes, payload: bytes) -> RowHeader:
+    """Return the header of a verified row record."""
+    return RowHeader(TOKEN.unpack_from(db_key)[0], db_key[TOKEN.size :], *ROW_HEADER.unpack_from(payload))
+
+
+def decode_row(db_key: bytes, payload: bytes) -> Row:
+    """Return the row of a verified row record."""
+    version, digest = ROW_HEADER.unpack_from(payload)
+    return Row(db_key[TOKEN.size :], version, payload[ROW_HEADER.size :], digest[0] >= 0x80)
+
+
+def find_tombstone(rows: Table, index_key: bytes) -> RowHeader:
+    """Return the header of the row that an entry of the tombstone index refers to.
+
+    Raises:
+        DamageError: There is no such row.
+    """
+    token = TOKEN.unpack_from(index_key, TOKEN.size)[0]
+    for entry in rows.walk(*encode_span(token, token)):
+        if encode_index_key(header := decode_header(*entry)) == index_key:
+            return header
+    raise DamageError("the tombstone index lists a row that is missing")
 
 
 def lock_directory(path: Path) -> FileLock:
@@ -197,7 +236,7 @@ def translate_errors(path: Path, action: str) -> Iterator[None]:
         raise StoreFullError(
             f"{path}: cannot {action}: map_bytes_max reached. Nothing was changed; increase the limit"
         ) from error
-    except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.VersionMismatchError) as error:
+    except _LMDB_DAMAGE_ERRORS as error:
         raise StoreCorruptError(f"{path}: not a usable row store ({error}); {REBUILD_ADVICE}") from error
     except lmdb.ReadersFullError as error:
         raise StoreError(f"{path}: more than {LMDB_READERS_MAX} concurrent readers; close unused snapshots") from error
@@ -214,21 +253,25 @@ def translate_errors(path: Path, action: str) -> Iterator[None]:
         raise _make_store_error(path, action, error.errno or 0, error.strerror or str(error)) from error
 
 
-#: The numpy record type of a token followed by a row header, which is all that a digest scan reads.
-_HEADER_TYPE: Final = np.dtype([("token", ">u8"), ("version", ">u8"), ("flags", "u1"), ("digest", ">u8", (2,))])
+@contextmanager
+def guard_access(guard: DamageGuard, action: str) -> Iterator[None]:
+    """Reject access to a store that has failed, fail it if the block finds damage, and translate other errors."""
+    guard.check()
+    with translate_errors(guard.path, action):
+        try:
+            yield
+        except (DamageError, *_LMDB_DAMAGE_ERRORS) as error:
+            raise guard.fail(error) from error
+
+
+#: The numpy record type of a token followed by a row header.
+_HEADER_TYPE: Final = np.dtype([("token", ">u8"), ("version", ">u8"), ("digest", ">u8", (2,))])
 #: The numpy record type of a key in the tombstone index.
 _TOMBSTONE_TYPE: Final = np.dtype([("version", ">u8"), ("token", ">u8"), ("digest", ">u8", (2,))])
-#: The number of rows that a scan reads per lock acquisition. Batches start small, because most ranges are small.
-_SCAN_BATCH_ROWS_MIN: Final = 32
-_SCAN_BATCH_ROWS_MAX: Final = 4_096
-#: The number of tokens that are looked up per lock acquisition.
-_LOOKUPS_PER_BATCH: Final = 128
-#: The number of complete rows that are read per lock acquisition. Their values are all in memory at the same time.
+#: The number of records that are read per lock acquisition. Their values are all in memory at the same time.
 _ROWS_PER_BATCH: Final = 64
 #: The size at which such a batch ends early, so that a high limit on the size of a value does not multiply its memory.
 _BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
-#: The average record size above which a reader uses memory views. For smaller records, copying is faster.
-_COPIED_RECORD_BYTES_MAX: Final = 3_072
 
 
 class LmdbReader(RowReader):
@@ -240,232 +283,105 @@ class LmdbReader(RowReader):
 
     def __init__(
         self,
-        path: Path,
+        guard: DamageGuard,
         environment: lmdb.Environment,
         databases: Databases,
-        on_close: Callable[[LmdbReader], None] = lambda _: None,
+        on_close: Callable[[LmdbReader], None],
     ) -> None:
         super().__init__()
-        self._path = path
-        self._databases = databases
+        self._guard = guard
         self._on_close = on_close
-        with translate_errors(path, "read"):
-            transaction = environment.begin(db=databases.rows)
-            stats = transaction.stat(databases.rows)
-            pages = stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
-            self._uses_views = pages * stats["psize"] > _COPIED_RECORD_BYTES_MAX * stats["entries"]
-            if self._uses_views:
-                # The cast is safe, because the code below converts the memory views to bytes.
-                transaction.abort()
-                transaction = cast("lmdb.Transaction[bytes]", environment.begin(db=databases.rows, buffers=True))
-        self._transaction = transaction
+        with guard_access(guard, "read"):
+            self._transaction = environment.begin()
+        self._rows = Table(self._transaction, databases.rows)
+        self._tombstones = Table(self._transaction, databases.tombstones)
 
     def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
         """Yield the headers of the rows in a range, in token order."""
-        for db_key, record in self._iter_entries(self._databases.rows, TOKEN.pack(token_range.first)):
-            if (token := TOKEN.unpack_from(db_key)[0]) > token_range.last:
-                return
-            if len(record) < ROW_HEADER.size:
-                raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REBUILD_ADVICE}")
-            version, _, digest = ROW_HEADER.unpack_from(record)
-            yield RowHeader(token, db_key[TOKEN.size :], version, digest)
+        for entry in self._read(self._rows, [encode_span(token_range.first, token_range.last)]):
+            yield decode_header(*entry)
 
     def iter_tombstones(self, after: RowHeader | None) -> Iterator[RowHeader]:
         """Yield the headers of the tombstones that follow `after`, oldest first."""
-        # The suffix sorts after every digest.
-        start = b"\0" if after is None else tombstone_index_key(after.version, TOKEN.pack(after.token), b"\xff" * 17)
-        for index_key, _ in self._iter_entries(self._databases.tombstones, start):
-            token = TOKEN.unpack_from(index_key, TOKEN.size)[0]
-            yield from (
-                header for header in self.iter_headers(TokenRange(token, token)) if index_key.endswith(header.digest)
-            )
+        for index_key, _ in self._read(self._tombstones, [(encode_index_start(after), None)]):
+            with self._access():
+                header = find_tombstone(self._rows, index_key)
+            yield header
 
     def load_row(self, header: RowHeader) -> Row:
-        """Return the row that has `header`, without verifying it."""
-        _, record = next(self._iter_entries(self._databases.rows, TOKEN.pack(header.token) + header.key))
-        return Row(header.key, header.version, record[ROW_HEADER.size :], header.deleted)
-
-    def _iter_entries(self, database: lmdb._Database, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and records from `start` on, holding the lock only while each is read."""
-        while True:
-            with self._open_cursor(database) as cursor:
-                if not cursor.set_range(start):
-                    return
-                db_key, record = bytes(cursor.key()), bytes(cursor.value())
-            yield db_key, record
-            start = db_key + b"\0"
+        """Return the row that has `header`."""
+        db_key = encode_row_key(header.token, header.key)
+        with self._access():
+            return decode_row(db_key, self._rows.require(db_key))
 
     def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
-        """Yield the digests of all rows in `ranges` in token order, reading only their headers."""
-        headers: list[bytes] = []
-        for is_single_token, batch in groupby(ranges, lambda token_range: token_range.first == token_range.last):
-            for _ in self._read_single_tokens(batch, headers) if is_single_token else self._read_ranges(batch, headers):
-                while len(headers) >= DIGESTS_PER_CHUNK_MAX:
-                    # The last lookup may have found several rows, so the list can exceed the chunk size.
-                    yield self._to_digests(headers[:DIGESTS_PER_CHUNK_MAX])
-                    del headers[:DIGESTS_PER_CHUNK_MAX]
-        if headers:
-            yield self._to_digests(headers)
-
-    def _read_ranges(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
-        """Append the token and header of each row to `headers`. Yield after each batch so the list can be drained."""
-        for token_range in ranges:
-            start: bytes | None = TOKEN.pack(token_range.first)
-            batch_rows = _SCAN_BATCH_ROWS_MIN
-            while start is not None:
-                with self._open_cursor() as cursor:
-                    start = self._read_headers(
-                        cursor, start, token_range.last, min(batch_rows, DIGESTS_PER_CHUNK_MAX - len(headers)), headers
-                    )
-                batch_rows = min(4 * batch_rows, _SCAN_BATCH_ROWS_MAX)
-                yield
-
-    def _read_single_tokens(self, ranges: Iterable[TokenRange], headers: list[bytes]) -> Iterator[None]:
-        """Append the row headers of single-token ``ranges`` to ``headers``, yielding after each batch of lookups."""
-        tokens = (TOKEN.pack(token_range.first) for token_range in ranges)
-        while batch := [*islice(tokens, min(_LOOKUPS_PER_BATCH, DIGESTS_PER_CHUNK_MAX - len(headers)))]:
-            with self._open_cursor() as cursor:
-                for token in batch:
-                    has_entry = cursor.set_range(token)
-                    while has_entry:
-                        db_key, record = cursor.item()
-                        if bytes(db_key[:8]) != token:
-                            break
-                        headers.append(token + bytes(record[:25]))
-                        has_entry = cursor.next()
-            yield
-
-    def _read_headers(
-        self, cursor: lmdb.Cursor[bytes], start: bytes, last: int, rows_max: int, headers: list[bytes]
-    ) -> bytes | None:
-        """Append up to `rows_max` entries to `headers`, and return the key to resume at (None when done)."""
-        if not cursor.set_range(start):
-            return None
-        rows = islice(cursor.iternext(), rows_max)
-        if self._uses_views:
-            batch_headers = [bytes(db_key[:8]) + bytes(record[:25]) for db_key, record in rows]
-        else:
-            batch_headers = [db_key[:8] + record[:25] for db_key, record in rows]
-        resume_key = bytes(cursor.key()) + b"\0" if len(batch_headers) == rows_max else None
-        if last != TOKEN_MAX:
-            match_count = bisect_left(batch_headers, TOKEN.pack(last + 1))
-            if match_count < len(batch_headers):
-                resume_key = None
-                del batch_headers[match_count:]
-        headers += batch_headers
-        return resume_key
-
-    def _to_digests(self, headers: list[bytes]) -> RowDigests:
-        header_bytes = b"".join(headers)
-        if len(header_bytes) != len(headers) * _HEADER_TYPE.itemsize:
-            raise StoreCorruptError(f"{self._path}: a row is shorter than its header; {REBUILD_ADVICE}")
-        records = np.frombuffer(header_bytes, _HEADER_TYPE)
-        return RowDigests(
-            records["token"].astype(np.uint64),
-            records["version"].astype(np.uint64),
-            records["digest"].astype(np.uint64),
-        )
-
-    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
-        """Yield the rows at `tokens`, verifying each against its digest."""
-        token_index, start = 0, b""
-        while token_index < len(tokens):
-            entries: list[tuple[bytes, bytes]] = []
-            batch_bytes = 0
-            with self._open_cursor() as cursor:
-                while token_index < len(tokens) and len(entries) < _ROWS_PER_BATCH and batch_bytes < _BATCH_BYTES_MAX:
-                    token = TOKEN.pack(tokens[token_index])
-                    has_entry = cursor.set_range(start or token)
-                    while has_entry and (db_key := bytes(cursor.key()))[:8] == token:
-                        if len(entries) >= _ROWS_PER_BATCH or batch_bytes >= _BATCH_BYTES_MAX:
-                            start = db_key
-                            break
-                        entries.append((db_key, bytes(cursor.value())))
-                        batch_bytes += len(entries[-1][1])
-                        has_entry = cursor.next()
-                    else:
-                        token_index, start = token_index + 1, b""
-            for db_key, record in entries:
-                yield decode_verified_row(self._path, db_key, record)
-
-    def scrub(self, token_range: TokenRange) -> Iterator[ScrubResult]:
-        """Verify all rows in a range, and yield one result per batch. Corrupt rows are identified by their LMDB key."""
-        start: bytes | None = TOKEN.pack(token_range.first)
-        while start is not None:
-            entries: list[tuple[bytes, bytes]] = []
-            batch_bytes = 0
-            with self._open_cursor() as cursor:
-                has_entry = cursor.set_range(start)
-                start = None
-                while has_entry:
-                    db_key = bytes(cursor.key())
-                    if TOKEN.unpack_from(db_key)[0] > token_range.last:
-                        break
-                    if len(entries) >= _ROWS_PER_BATCH or batch_bytes >= _BATCH_BYTES_MAX:
-                        start = db_key
-                        break
-                    entries.append((db_key, bytes(cursor.value())))
-                    batch_bytes += len(db_key) + len(entries[-1][1])
-                    has_entry = cursor.next()
-            corrupt_keys = tuple(db_key for db_key, record in entries if not is_intact(db_key, record))
-            yield ScrubResult(len(entries), batch_bytes, corrupt_keys)
+        """Yield the digests of all rows in `ranges` in token order."""
+        entries = self._read(self._rows, (encode_span(part.first, part.last) for part in ranges))
+        token_bytes, header_bytes = TOKEN.size, ROW_HEADER.size
+        return _to_chunks((db_key[:token_bytes] + payload[:header_bytes] for db_key, payload in entries), _HEADER_TYPE)
 
     def tombstones(self, before_version: int) -> Iterator[RowDigests]:
         """Yield the digests of the tombstones older than `before_version`, oldest first."""
-        start: bytes | None = b"\0"
-        end = TOKEN.pack(before_version)
-        while start is not None:
-            with self._open_cursor(self._databases.tombstones) as cursor:
-                if not cursor.set_range(start):
-                    return
-                db_keys = [bytes(db_key) for db_key in islice(cursor.iternext(values=False), _SCAN_BATCH_ROWS_MAX)]
-            match_count = bisect_left(db_keys, end)
-            start = db_keys[-1] + b"\0" if match_count == _SCAN_BATCH_ROWS_MAX else None
-            if match_count:
-                records = np.frombuffer(b"".join(db_keys[:match_count]), _TOMBSTONE_TYPE)
-                yield RowDigests(
-                    records["token"].astype(np.uint64),
-                    records["version"].astype(np.uint64),
-                    records["digest"].astype(np.uint64),
-                )
+        entries = self._read(self._tombstones, [(b"\0", TOKEN.pack(before_version))])
+        return _to_chunks((index_key for index_key, _ in entries), _TOMBSTONE_TYPE)
+
+    def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
+        """Yield the rows at `tokens`."""
+        for entry in self._read(self._rows, (encode_span(token, token) for token in tokens)):
+            yield decode_row(*entry)
+
+    def scrub(self, token_range: TokenRange) -> int:
+        """Verify the rows in a range, their order and their entries in the tombstone index, and return their number."""
+        row_count = 0
+        for header in self.iter_headers(token_range):
+            row_count += 1
+            if header.deleted:
+                with self._access():
+                    self._tombstones.require(encode_index_key(header))
+        return row_count
 
     def release(self) -> None:
         """End the transaction."""
         self._transaction.abort()
         self._on_close(self)
 
+    def _read(self, table: Table, spans: Iterable[Span]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and payloads in `spans`, holding the lock only while a batch is read."""
+        later_spans = iter(spans)
+        unfinished: list[Span] = []
+        while True:
+            with self._access():
+                batch, unfinished = _read_batch(table, chain(unfinished, later_spans))
+            yield from batch
+            if not unfinished:
+                return
+
     @contextmanager
-    def _open_cursor(self, database: lmdb._Database | None = None) -> Iterator[lmdb.Cursor[bytes]]:
-        """Lock the transaction for one batch, and yield a cursor that is valid only until the lock is released."""
+    def _access(self) -> Iterator[None]:
         with self._lock:
             if self._is_closed:
                 raise StoreClosedError("the reader has been closed")
-            with translate_errors(self._path, "read"), self._transaction.cursor(db=database) as cursor:
-                yield cursor
+            with guard_access(self._guard, "read"):
+                yield
 
 
-def _decode_intact_row(db_key: bytes, record: bytes) -> Row | None:
-    """Return the row of a record, or None unless it matches its digest and is stored under the token of its key."""
-    if len(record) < ROW_HEADER.size or len(db_key) <= TOKEN.size:
-        return None
-    version, flags, digest = ROW_HEADER.unpack_from(record)
-    row = Row(db_key[TOKEN.size :], version, record[ROW_HEADER.size :], bool(flags & TOMBSTONE_FLAG))
-    return row if row.digest == digest and row.token == TOKEN.unpack_from(db_key)[0] else None
+def _read_batch(table: Table, spans: Iterator[Span]) -> tuple[list[tuple[bytes, bytes]], list[Span]]:
+    """Return one batch of keys and payloads, and the rest of the span in which it ended, if it ended early."""
+    batch: list[tuple[bytes, bytes]] = []
+    batch_bytes = 0
+    for start, end in spans:
+        for entry in table.walk(start, end):
+            if len(batch) >= _ROWS_PER_BATCH or batch_bytes >= _BATCH_BYTES_MAX:
+                return batch, [(entry[0], end)]
+            batch.append(entry)
+            batch_bytes += len(entry[1])
+    return batch, []
 
 
-def is_intact(db_key: bytes, record: bytes) -> bool:
-    """Return True if a record is not damaged."""
-    return _decode_intact_row(db_key, record) is not None
-
-
-def decode_verified_row(path: Path, db_key: bytes, record: bytes) -> Row:
-    """Decode a stored record, raising ``StoreCorruptError`` if it does not match its digest."""
-    if (row := _decode_intact_row(db_key, record)) is not None:
-        return row
-    token = TOKEN.unpack_from(db_key)[0]
-    raise StoreCorruptError(
-        f"{path}: the row at token {token} does not match its digest; scrub this replica, or {REBUILD_ADVICE}"
-    )
+def _to_chunks(headers: Iterator[bytes], record_type: np.dtype[np.void]) -> Iterator[RowDigests]:
+    while chunk := b"".join(islice(headers, DIGESTS_PER_CHUNK_MAX)):
+        records = np.frombuffer(chunk, record_type)
+        yield RowDigests(*(records[name].astype(np.uint64) for name in ("token", "version", "digest")))
 
 
 def check_data_file(path: Path) -> None:

@@ -12,7 +12,7 @@ from antientropy.core import hashing
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.limits import ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import RowHeader, RowReader, RowStore, StoreTransaction
+from antientropy.stores.base import RowHeader, RowReader, RowStore
 from antientropy.stores.enforcement import EnforcedWatermarks
 
 #: The number of edits up to which updating a sorted list of headers is cheaper than sorting them again.
@@ -186,25 +186,6 @@ class MemoryRowStore(RowStore):
 
     def _open_reader(self) -> MemoryReader:
         return MemoryReader(self._table.share())
-
-    def quarantine(self, row_ids: Sequence[bytes]) -> int:
-        """Discard rows that do not match their digest, so that repair can replace them.
-
-        Args:
-            row_ids: The keys of the rows that a scrub reported. Rows that are no longer corrupt are kept.
-
-        Returns:
-            The number of rows discarded.
-        """
-
-        def select_corrupt(_transaction: StoreTransaction) -> Iterator[RowHeader]:
-            for key in dict.fromkeys(row_ids):
-                if (
-                    stored_row := self._table.rows.get(key)
-                ) is not None and stored_row.row.digest != stored_row.header.digest:
-                    yield stored_row.header
-
-        return len(self._remove_rows(select_corrupt))
 
     def read_metadata(self, name: str) -> bytes | None:
         """Read a metadata entry.

@@ -16,7 +16,7 @@ Row = TypeVar("Row")
 
 #: The time limit for adding repair rows to one transaction. It is roughly the duration of one commit to disk.
 SLICE_SECONDS: Final = 0.01
-#: The maximum number of rows purged or quarantined in one transaction, which takes less than ``SLICE_SECONDS``.
+#: The maximum number of rows purged or dropped in one transaction, which takes less than ``SLICE_SECONDS``.
 ROWS_PER_SLICE: Final = 256
 
 

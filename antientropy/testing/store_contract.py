@@ -301,9 +301,10 @@ class StoreContract:
         store.apply([Row(b"bad", 1, b"value"), Row(b"good", 1, b"value")])
         self.corrupt_row(store, b"bad")
         with open_reader(store) as reader:
-            assert [row.key for row in reader.rows_at([hashing.token_of(b"good")])] == [b"good"]
             with pytest.raises(StoreCorruptError):
                 list(reader.rows_at([hashing.token_of(b"bad")]))
+            with pytest.raises(StoreCorruptError):
+                reader.scrub(FULL_RANGE)
 
     # --- metadata and watermarks ---
 

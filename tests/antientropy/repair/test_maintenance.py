@@ -224,12 +224,12 @@ def test_first_live_replica_starts_a_new_epoch_after_a_full_scrub(
     monkeypatch.setattr(node.replica, "rebuild", lambda epoch: InlineExecutor().submit(epochs.append, epoch))
     node.run_for(seconds)
     assert epochs == [node.replica.epoch + 1] * new_epochs
-    counters = [node.read_scrub_counter(name) for name in ("rows_read", "rows_damaged", "drifts", "failures")]
-    assert counters == [sum(row.token >> 56 < int(seconds) for row in TOMBSTONES), 0, 0, 0]
+    counters = [node.read_scrub_counter(name) for name in ("rows_read", "drifts", "failures")]
+    assert counters == [sum(row.token >> 56 < int(seconds) for row in TOMBSTONES), 0, 0]
 
 
-def test_scrub_counts_damage_drift_and_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    reports = [antientropy.repair.maintenance.BucketScrubReport(0, 7, 3, True)]
+def test_scrub_counts_drift_and_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = [antientropy.repair.maintenance.BucketScrubReport(0, 7, True)]
 
     def scrub_next_bucket(replica: Replica) -> antientropy.repair.maintenance.BucketScrubReport:
         if not reports:
@@ -239,12 +239,7 @@ def test_scrub_counts_damage_drift_and_failures(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(antientropy.repair.maintenance, "scrub_next_bucket", scrub_next_bucket)
     node = Node(scrub_period_seconds=256)
     node.run_for(3.5)
-    assert [node.read_scrub_counter(name) for name in ("rows_read", "rows_damaged", "drifts", "failures")] == [
-        7,
-        3,
-        1,
-        2,
-    ]
+    assert [node.read_scrub_counter(name) for name in ("rows_read", "drifts", "failures")] == [7, 1, 2]
 
 
 @pytest.mark.parametrize("has_drifted", [False, True])

@@ -1,21 +1,32 @@
-"""Tests that scrubbing quarantines corrupt rows so that repair can restore them, and rebuilds an incorrect index."""
+"""Tests that scrubbing finds damaged rows and an incorrect index, and that repairs name a damaged replica."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
 
-import lmdb
 import numpy as np
 import pytest
 from repair_cluster import memory_cluster, run_repair, wait_until
 
-from antientropy import LmdbRowStore, MemoryRowStore, RepairConfig, RepairState, Row, RowReader, StoreError, TokenRange
+from antientropy import (
+    LmdbRowStore,
+    MemoryRowStore,
+    RepairConfig,
+    RepairMode,
+    RepairOptions,
+    RepairState,
+    Row,
+    RowReader,
+    ShardedNode,
+    StoreError,
+    TokenRange,
+)
 from antientropy.core.rows import Changes
-from antientropy.core.tokens import BUCKETS
 from antientropy.errors import StoreCorruptError
-from antientropy.repair.maintenance import BucketScrubReport, scrub_bucket, scrub_next_bucket
+from antientropy.repair.maintenance import scrub_bucket, scrub_next_bucket
 from antientropy.replica.indexed import Replica
+from gossiper import AsyncGossiper, GossipConfig
 
 FULL = TokenRange.full()
 ROWS = [
@@ -23,62 +34,12 @@ ROWS = [
 ]
 
 
-def corrupt_rows(path: Path, change: Callable[[bytes], bytes], keys: list[bytes]) -> None:
-    """Simulate disk corruption by modifying the stored bytes of `keys` directly in LMDB."""
-    with lmdb.open(str(path), max_dbs=5) as environment:
-        database = environment.open_db(b"rows")
-        with environment.begin(write=True, db=database) as transaction:
-            for key in keys:
-                storage_key = Row(key, 0, b"").token.to_bytes(8, "big") + key
-                stored = transaction.get(storage_key)
-                assert stored is not None
-                transaction.put(storage_key, change(bytes(stored)))
-
-
-def scrub_all(replica: Replica) -> list[BucketScrubReport]:
-    reports = [scrub_bucket(replica, bucket) for bucket in range(BUCKETS)]
-    return [report for report in reports if report.rows_damaged or report.has_drifted]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda stored: stored[:-1] + bytes([stored[-1] ^ 1]),
-        lambda stored: stored + b"longer",
-        lambda stored: bytes([stored[0] ^ 1]) + stored[1:],
-        lambda stored: stored[:8] + bytes([stored[8] ^ 1]) + stored[9:],
-        lambda stored: stored[:20] + bytes([stored[20] ^ 1]) + stored[21:],
-    ],
-    ids=["value", "length", "version", "flag", "digest"],
-)
-def test_corrupt_rows_are_quarantined_and_restored(tmp_path: Path, change: Callable[[bytes], bytes]) -> None:
-    with LmdbRowStore(tmp_path) as store:
-        store.apply(ROWS)
-    corrupt_keys = [b"key1", b"key500", b"key7"]
-    corrupt_rows(tmp_path, change, corrupt_keys)
-    with LmdbRowStore(tmp_path) as store, Replica(store) as replica:
-        with pytest.raises(StoreCorruptError, match="scrub"):
-            list(store.read().rows_at(sorted(row.token for row in ROWS)))
-        assert sum(report.rows_damaged for report in scrub_all(replica)) == 3
-        assert set(store.read_quarantined()) == set(corrupt_keys)
-        assert store.get(b"key1") is None
-        assert store.row_count == replica.root(FULL).count == 897
-        assert scrub_all(replica) == []
-        assert store.apply([row for row in ROWS if row.key in corrupt_keys], from_repair=True) == 3
-        with Replica(MemoryRowStore()) as healthy:
-            healthy.store.apply(ROWS)
-            assert healthy.root(FULL) == replica.root(FULL)
-        assert store.tombstone_count == sum(row.deleted for row in ROWS)
-        assert sum(map(len, store.read().tombstones(2**63))) == store.tombstone_count
-
-
-def test_quarantine_skips_rows_that_are_intact_or_missing(tmp_path: Path) -> None:
-    with LmdbRowStore(tmp_path) as store:
-        store.apply(ROWS)
-        storage_key = ROWS[1].token.to_bytes(8, "big") + ROWS[1].key
-        assert store.quarantine([storage_key, b"\0" * 8 + b"never"]) == 0
-        assert store.row_count == 900
+def damage_values(path: Path) -> None:
+    """Change the values in the data file of a store, which may be open."""
+    with (path / "data.mdb").open("r+b") as file:
+        damaged = file.read().replace(b"value", b"valve")
+        file.seek(0)
+        file.write(damaged)
 
 
 def corrupt_leaf(replica: Replica) -> None:
@@ -103,7 +64,7 @@ def test_index_drift_is_reported_and_fixed_by_rebuild(drift: Callable[[Replica],
         expected_root = replica.root(FULL)
         drift(replica)
         report = scrub_bucket(replica, bucket)
-        assert (report.has_drifted, report.rows_damaged) == (True, 0)
+        assert report.has_drifted
         replica.rebuild().result(20)
         assert replica.root(FULL) == expected_root
         assert not scrub_bucket(replica, bucket).has_drifted
@@ -147,50 +108,52 @@ async def test_scrub_continues_after_store_errors(caplog: pytest.LogCaptureFixtu
 # --- background scrubbing ---
 
 
-@pytest.mark.slow
-async def test_service_scrubs_in_background_and_repair_restores_corrupt_rows(tmp_path: Path) -> None:
-    with LmdbRowStore(tmp_path / "a", durable=False) as original, LmdbRowStore(tmp_path / "b", durable=False) as other:
-        for store in (original, other):
-            store.apply(ROWS)
-        original.close()
-        corrupt_rows(tmp_path / "a", lambda stored: stored[:-1] + bytes([stored[-1] ^ 1]), [b"key1", b"key2"])
-        with LmdbRowStore(tmp_path / "a", durable=False) as corrupt_store:
-            async with memory_cluster(corrupt_store, other, config=RepairConfig(scrub_period_seconds=0.5)) as cluster:
-                metrics = cluster[0].service.metrics
-
-                def read_counter(name: str) -> float:
-                    return metrics.value(f"antientropy_scrub_{name}_total", keyspace="kv")
-
-                await wait_until(lambda: read_counter("rows_read") >= len(ROWS), 30)
-                assert (read_counter("rows_damaged"), read_counter("drifts")) == (2, 0)
-                assert corrupt_store.row_count == len(ROWS) - 2
-                last = (await run_repair(cluster[0]))[-1]
-                assert (last.state, last.statistics.rows_moved) == (RepairState.COMPLETED, 2)
-                assert cluster.is_converged()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("coordinator", [0, 1, 2])
-async def test_corrupt_rows_found_during_repair_do_not_block_other_rows(tmp_path: Path, coordinator: int) -> None:
-    """An empty replica receives every row even if one of its two sources has corrupt rows."""
-    corrupt_keys = [b"key%d" % number for number in range(0, 900, 90)]
+async def test_service_finds_damage_in_the_background(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply(ROWS)
-    corrupt_rows(tmp_path, lambda stored: stored[:20] + bytes([stored[20] ^ 1]) + stored[21:], corrupt_keys[:5])
-    corrupt_rows(tmp_path, lambda stored: stored + b"x", corrupt_keys[5:])
-    healthy = MemoryRowStore()
-    healthy.apply(ROWS)
-    with LmdbRowStore(tmp_path, durable=False) as corrupt_store:
-        async with memory_cluster(corrupt_store, MemoryRowStore(), healthy) as cluster:
-            last = (await run_repair(cluster[coordinator]))[-1]
-            assert last.state is RepairState.COMPLETED
-            assert cluster[1].rows() == cluster[2].rows() == {row.key: row for row in ROWS}
-            assert corrupt_store.row_count == len(ROWS), "quarantined rows must be restored"
-            assert (
-                0
-                < len(set(corrupt_store.read_quarantined()) & set(corrupt_keys))
-                == len(corrupt_store.read_quarantined())
-            )
+        async with memory_cluster(store, config=RepairConfig(scrub_period_seconds=0.5)) as cluster:
+            service = cluster[0].service
+            await service.describe("kv")
+            damage_values(tmp_path)
+            await wait_until(lambda: service.metrics.value("antientropy_scrub_failures_total", keyspace="kv") > 0, 30)
+        assert store.failure
+
+
+@pytest.mark.parametrize("mode", [RepairMode.REPAIR, RepairMode.PREVIEW])
+@pytest.mark.parametrize("is_indexed", [False, True])
+async def test_repair_names_a_damaged_replica_and_repairs_the_others(
+    tmp_path: Path, mode: RepairMode, is_indexed: bool
+) -> None:
+    healthy, empty, extra_row = MemoryRowStore(), MemoryRowStore(), Row(b"extra", 1, b"intact")
+    healthy.apply([extra_row])
+    with LmdbRowStore(tmp_path, durable=False) as store:
+        store.apply(ROWS)
+        if not is_indexed:
+            damage_values(tmp_path)
+        async with memory_cluster(healthy, store, empty) as cluster:
+            if is_indexed:
+                await cluster[1].service.describe("kv")
+                damage_values(tmp_path)
+            for _ in range(2):
+                last = (await run_repair(cluster[0], RepairOptions(mode=mode)))[-1]
+                assert last.state is RepairState.PARTIAL, last.message
+                assert "n1:1" in last.message
+                assert "corrupt" in last.message
+    assert set(healthy.scan()) <= {extra_row, *ROWS}
+    assert (empty.get(extra_row.key) == extra_row) is (mode is RepairMode.REPAIR)
+
+
+async def test_sharded_node_with_a_damaged_store_fails_and_is_not_ready(tmp_path: Path) -> None:
+    with LmdbRowStore(tmp_path, durable=False) as store:
+        async with ShardedNode(AsyncGossiper(GossipConfig.local()), store, replication_factor=1) as node:
+            await node.wait_ready(timeout_seconds=30)
+            await node.apply(ROWS)
+            assert not node.gossiper.not_ready_reason()
+            damage_values(tmp_path)
+            with pytest.raises(StoreCorruptError):
+                await node.get(ROWS[1].key)
+            await wait_until(lambda: "corrupt" in node.gossiper.not_ready_reason(), 30)
+            assert await node.wait_stopped() == store.failure
 
 
 @pytest.mark.slow

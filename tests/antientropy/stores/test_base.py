@@ -1,14 +1,16 @@
-"""Tests of the rules that ``RowStore`` adds to the store contract: slicing, limits and damaged rows."""
+"""Tests of the rules that ``RowStore`` adds to the store contract: slicing and limits."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from antientropy import LmdbRowStore, MemoryRowStore, Row, RowRejectedError, TokenRange
+from antientropy.errors import StoreClosedError
 from antientropy.limits import VALUE_BYTES_CEILING
 from antientropy.stores import lmdb_files
 from antientropy.stores.write_lock import ROWS_PER_SLICE
@@ -37,20 +39,6 @@ def test_dropping_an_empty_range_commits_nothing(store: LmdbRowStore) -> None:
     transaction_id = store._environment.info()["last_txnid"]
     assert store.drop_range(TokenRange(0, TOMBSTONES[0].token - 1)) == 0
     assert store._environment.info()["last_txnid"] == transaction_id
-
-
-@pytest.mark.parametrize(
-    "damage", [lambda record: record[:5], lambda record: b"!" + record[1:], lambda record: record[:9] + bytes(16)]
-)
-def test_dropping_a_damaged_tombstone_leaves_no_index_entry(
-    store: LmdbRowStore, damage: Callable[[bytes], bytes]
-) -> None:
-    store.apply(TOMBSTONES[:3])
-    with store._environment.begin(write=True, db=store._databases.rows) as transaction:
-        db_key, record = next(iter(transaction.cursor()))
-        transaction.put(db_key, damage(record))
-    store.drop_range(FULL)
-    assert (store.row_count, store.tombstone_count, [*store.read().tombstones(9)]) == (0, 0, [])
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
@@ -90,4 +78,9 @@ def test_batches_of_large_rows_end_early(store: LmdbRowStore, monkeypatch: pytes
     rows = [Row(b"%d" % number, 1, bytes(100)) for number in range(10)]
     store.apply(rows)
     assert read_all_rows(store) == sort_rows(rows)
-    assert [result.rows for result in store.read().scrub(FULL)] == [2] * 5
+    reader = store.read()
+    loaded_rows = reader.rows_at(sorted(row.token for row in rows))
+    next(loaded_rows)
+    reader.close()
+    with pytest.raises(StoreClosedError):
+        list(islice(loaded_rows, 3))

@@ -66,13 +66,6 @@ def test_concurrent_purges_record_the_higher_watermark(store: Store) -> None:
     assert store.read_metadata(PURGE_WATERMARK_KEY) == encode_versions(uniform_versions(20))
 
 
-def test_row_that_was_replaced_after_the_scrub_is_not_quarantined(store: Store) -> None:
-    store.apply([ROW])
-    row_id = ROW.key if isinstance(store, MemoryRowStore) else ROW.token.to_bytes(8, "big") + ROW.key
-    assert store.quarantine([row_id]) == 0
-    assert store.get(ROW.key) == ROW
-
-
 def test_closing_a_reader_waits_for_a_read_in_progress() -> None:
     store = MemoryRowStore()
     store.apply([ROW])

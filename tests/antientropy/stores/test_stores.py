@@ -266,7 +266,7 @@ def test_corrupt_row_is_not_propagated(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"k", 1, b"value")])
     _overwrite(tmp_path, lambda record: record[:-1] + b"!")
-    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="digest"):
+    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="checksum"):
         read_store_rows(store)
 
 
@@ -274,7 +274,7 @@ def test_row_without_a_header_is_rejected(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path) as store:
         store.apply([Row(b"k", 1, b"value")])
     _overwrite(tmp_path, lambda record: record[:5])
-    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="header"):
+    with LmdbRowStore(tmp_path) as store, pytest.raises(StoreCorruptError, match="checksum"):
         read_store_rows(store)
 
 
@@ -319,14 +319,10 @@ def test_reader_can_be_used_from_another_thread(tmp_path: Path) -> None:
         reader.close()
 
 
-@pytest.mark.parametrize("copied_bytes_max", [0, 1_000_000])
-def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copied_bytes_max: int
-) -> None:
+def test_lmdb_reads_ranges_and_single_tokens_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Range reads match those of a memory store, even with small chunks, small batches and colliding tokens."""
     monkeypatch.setattr(hashing, "token_of", lambda key: int(key) % 200 << int(key) % 7 * 8)
-    monkeypatch.setattr(lmdb_files, "_COPIED_RECORD_BYTES_MAX", copied_bytes_max)
-    random = Random(copied_bytes_max)
+    random = Random(0)
     rows = [Row(b"%d" % number, 1, b"v") for number in range(900)]
     tokens = sorted({row.token for row in rows} | {random.getrandbits(64) for _ in range(30)})
     with LmdbRowStore(tmp_path, durable=False) as store:
@@ -336,8 +332,7 @@ def test_lmdb_reads_ranges_and_single_tokens_in_chunks(
         for _ in range(50):
             chunk_rows_max = random.choice([1, 3, 50])
             monkeypatch.setattr(lmdb_files, "DIGESTS_PER_CHUNK_MAX", chunk_rows_max)
-            monkeypatch.setattr(lmdb_files, "_SCAN_BATCH_ROWS_MIN", random.choice([1, 4]))
-            monkeypatch.setattr(lmdb_files, "_LOOKUPS_PER_BATCH", random.choice([1, 4]))
+            monkeypatch.setattr(lmdb_files, "_ROWS_PER_BATCH", random.choice([1, 4]))
             boundaries = sorted(random.sample(tokens, 40))
             ranges = [
                 TokenRange(first, first if random.random() < 0.7 else next_first - 1)

@@ -16,7 +16,7 @@ from antientropy.errors import ServiceStoppedError
 from antientropy.repair.models import RepairState, RepairUpdate
 from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
 from gossiper_tools.kvstore.config import KEYSPACE
-from gossiper_tools.kvstore.errors import StorageError
+from gossiper_tools.kvstore.errors import StartError, StorageError
 from gossiper_tools.kvstore.versions import version_at
 
 
@@ -78,7 +78,16 @@ async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
             await client.get(b"account 0", consistency=Consistency.LOCAL)
     for node in cluster[1:]:
         assert {row.key: row.value for row in node.store.scan()} == rows
-    assert "digest" in caplog.text
+    assert "checksum" in caplog.text
+    await wait_until(lambda: bool(cluster[0].gossiper.not_ready_reason()))
+    assert "corrupt" in (await run_repair(cluster[1])).message
+
+    await nodes.stop("1")
+    with pytest.raises(StartError, match="aside"):
+        await nodes.start("1")
+    (nodes.directory / "1" / "rows").rename(nodes.directory / "damaged rows")
+    refilled = await nodes.start("1")
+    await wait_until(lambda: {row.key: row.value for row in refilled.store.scan()} == rows)
 
 
 async def test_node_stops_cleanly_during_a_repair(nodes: InProcessNodes) -> None:

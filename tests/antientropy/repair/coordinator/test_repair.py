@@ -976,6 +976,14 @@ def test_config_accepts_a_directory_as_a_string(tmp_path: Path) -> None:
     assert RepairConfig(**settings).data_dir == tmp_path
 
 
+def test_config_rejects_values_that_overflow() -> None:
+    with pytest.raises(ConfigError, match="rpc_timeout_seconds"):
+        RepairConfig(rpc_timeout_seconds=1e10)
+    for version in (-1, 2**64):
+        with pytest.raises(ConfigError, match="version_at"):
+            RepairConfig(version_at=lambda _seconds, version=version: version)  # type: ignore[misc]
+
+
 def test_config_reports_all_invalid_settings_together() -> None:
     with pytest.raises(ConfigError) as caught:
         RepairConfig(rpc_timeout_seconds=0, bytes_per_second=0, propagation_delay_seconds=-1, scrub_period_seconds=-1)

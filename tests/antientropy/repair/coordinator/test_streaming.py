@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
@@ -36,7 +36,6 @@ from antientropy import (
     RepairState,
     Row,
     RowRejectedError,
-    StoreFullError,
     limits,
 )
 from antientropy.core.hashing import EPOCH_MAX, is_newer_epoch, next_epoch
@@ -57,7 +56,7 @@ DIRECTIONS = [(0, 1), (1, 0), (1, 2)]
 
 
 class FaultyStore(MemoryRowStore):
-    """A store that rejects the keys in `rejected_keys`, and has no space to quarantine a row."""
+    """A store that rejects the keys in `rejected_keys`."""
 
     rejected_keys: frozenset[bytes] = frozenset()
 
@@ -66,9 +65,6 @@ class FaultyStore(MemoryRowStore):
         if any(row.key in self.rejected_keys for row in rows):
             raise RowRejectedError("a constraint\nis violated")
         return super().apply(rows, from_repair=from_repair)
-
-    def quarantine(self, row_ids: Sequence[bytes]) -> int:
-        raise StoreFullError("the disk is full")
 
     def corrupt(self, key: bytes) -> None:
         stored = self._table.rows[key]
@@ -86,15 +82,13 @@ def read_keys(store: MemoryRowStore) -> set[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), DIRECTIONS)
-@pytest.mark.parametrize("fault", ["too large to send", "too large to accept", "rejected", "corrupt"])
+@pytest.mark.parametrize("fault", ["too large to send", "too large to accept", "rejected"])
 async def test_bad_row_is_reported_by_key_and_the_others_are_repaired(fault: str, source: int, target: int) -> None:
     stores = [FaultyStore() for _ in range(3)]
     stores[source].apply([*ROWS, BAD])
-    culprit = source if fault in {"too large to send", "corrupt"} else target
+    culprit = source if fault == "too large to send" else target
     if fault == "rejected":
         stores[target].rejected_keys = frozenset({BAD.key})
-    if fault == "corrupt":
-        stores[source].corrupt(BAD.key)
     if "large" in fault:
         lower_limit(stores[culprit], 1_000)
     async with memory_cluster(*stores) as cluster:

@@ -1,0 +1,165 @@
+"""The checksummed records of an LMDB store, and the state of a store in which damage was found.
+
+LMDB has no checksums, so two rules protect a store:
+
+1. Every record starts with a checksum of its key and its payload, and :class:`Table` returns nothing unverified. A
+   search that a damaged key has misled ends beside that key. Every search that does not find its key therefore verifies
+   the records on both sides, which prevents a damaged key from hiding its own row or intact ones.
+2. The first damage fails the whole store for good (:class:`DamageGuard`). LMDB trusts the stored length and order of
+   records when it changes a page, so even deleting a damaged record can destroy intact ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from pathlib import Path
+from typing import Final
+
+import lmdb
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
+
+from antientropy.errors import StoreCorruptError
+from peerkit.files import replace_file
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+#: The remedy for a corrupt store. The directory is moved rather than deleted, because some rows may still be intact.
+REBUILD_ADVICE: Final = "move this directory aside and restart, so that the other replicas fill a new store"
+_MARKER_NAME: Final = "damaged"
+_CHECKSUM_BYTES: Final = 8
+
+
+class DamageError(Exception):
+    """A record is damaged. The store reports this to its callers as ``StoreCorruptError``."""
+
+
+def verify_record(key: bytes, record: bytes) -> bytes:
+    """Return the payload of a record.
+
+    Raises:
+        DamageError: The key or the record does not match the checksum.
+    """
+    payload = record[_CHECKSUM_BYTES:]
+    if xxh3_64_digest(payload, xxh3_64_intdigest(key)) != record[:_CHECKSUM_BYTES]:
+        raise DamageError("a record does not match its checksum")
+    return payload
+
+
+class Table:
+    """One database within one transaction. Its methods raise :class:`DamageError` for any damaged record they meet."""
+
+    __slots__ = ("_database", "_transaction")
+
+    def __init__(self, transaction: lmdb.Transaction[bytes], database: lmdb._Database) -> None:
+        self._transaction = transaction
+        self._database = database
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the payload for a key, or None if the key is not stored.
+
+        Raises:
+            DamageError: The record is damaged, or the key is not found and one of its neighbors is damaged.
+        """
+        record = self._transaction.get(key, None, self._database)
+        if record is not None:
+            return verify_record(key, record)
+        with self._transaction.cursor(self._database) as cursor:
+            if cursor.set_range(key):
+                next_key, record = cursor.item()
+                verify_record(next_key, record)
+                if next_key <= key:
+                    raise DamageError("the records are out of order")
+            _step_back(cursor, key)
+        return None
+
+    def walk(self, start: bytes = b"\0", end: bytes | None = None) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the keys and payloads from `start` up to but excluding `end`. Do not resume this after a write.
+
+        Raises:
+            DamageError: A record in the range or next to it is damaged or out of order.
+        """
+        with self._transaction.cursor(self._database) as cursor:
+            cursor.set_range(start)
+            has_entry = cursor.next() if _step_back(cursor, start) else cursor.first()
+            if not has_entry:
+                return
+            for key, record in cursor.iternext():
+                payload = verify_record(key, record)
+                if key < start:
+                    raise DamageError("the records are out of order")
+                if end is not None and key >= end:
+                    return
+                yield key, payload
+                start = key + b"\0"
+
+    def put(self, key: bytes, payload: bytes) -> None:
+        """Store a record. The caller must have read `key` in this transaction, which verifies what is overwritten."""
+        self._transaction.put(key, xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload, db=self._database)
+
+    def replace(self, key: bytes, payload: bytes) -> None:
+        """Store a record that the caller has not read."""
+        self.get(key)
+        self.put(key, payload)
+
+    def require(self, key: bytes) -> bytes:
+        """Return the payload for a key that must be stored.
+
+        Raises:
+            DamageError: The record is missing or damaged.
+        """
+        if (payload := self.get(key)) is None:
+            raise DamageError("a record is missing")
+        return payload
+
+    def delete(self, key: bytes) -> None:
+        """Remove a record that must be stored."""
+        self.require(key)
+        self._transaction.delete(key, db=self._database)
+
+
+def _step_back(cursor: lmdb.Cursor[bytes], key: bytes) -> bool:
+    """Move a cursor that has searched for `key` to the preceding record, and verify that record.
+
+    Returns:
+        False if there is no preceding record.
+
+    Raises:
+        DamageError: The preceding record is damaged or does not sort before `key`.
+    """
+    if not (cursor.prev() if cursor.key() else cursor.last()):
+        return False
+    previous_key, record = cursor.item()
+    verify_record(previous_key, record)
+    if previous_key >= key:
+        raise DamageError("the records are out of order")
+    return True
+
+
+class DamageGuard:
+    """Remembers that damage was found in a store. A marker file in its directory preserves this across restarts."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+        self.failure: str | None = None
+
+    def load(self) -> None:
+        """Fail the store if an earlier run has left the marker."""
+        if (self.path / _MARKER_NAME).exists():
+            self.failure = f"{self.path}: the store is corrupt (an earlier run found damage); {REBUILD_ADVICE}"
+
+    def check(self) -> None:
+        """Raise ``StoreCorruptError`` if damage has been found."""
+        if self.failure is not None:
+            raise StoreCorruptError(self.failure)
+
+    def fail(self, cause: Exception) -> StoreCorruptError:
+        """Fail the store, and return the error to raise."""
+        if self.failure is None:
+            self.failure = f"{self.path}: the store is corrupt ({cause}); {REBUILD_ADVICE}"
+            logger.error("%s", self.failure)
+            try:
+                replace_file(self.path / _MARKER_NAME, f"{cause}\n".encode())
+            except OSError as error:
+                logger.warning("%s: cannot mark the store as damaged, so do not reopen it: %s", self.path, error)
+        return StoreCorruptError(self.failure)
