@@ -48,8 +48,6 @@ RANGES_PER_REPAIR_MAX: Final = 4_096
 RING_MEMBERS_MAX: Final = 256
 #: The maximum number of removed members that a sharded cluster remembers, at 50 bytes each. The oldest are forgotten.
 REMOVED_MEMBERS_MAX: Final = 4_096
-#: The number of latest removals whose signed proofs a roster keeps, for the members that have missed them.
-REMOVAL_PROOFS_MAX: Final = 64
 #: The maximum number of updates queued for a slow listener. When the queue is full, the oldest update is dropped.
 UPDATES_QUEUED_MAX: Final = 256
 #: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.

@@ -24,7 +24,7 @@ from antientropy.repair.scheduler import RepairScheduler
 from antientropy.repair.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
-from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError, RemovalTarget, Status
+from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
 from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
 from peerkit.rpc.admission import require_operator
@@ -57,18 +57,10 @@ class AdministeredNode(Protocol):
     async def decommission(self, *, force: bool = False) -> None: ...
     async def cancel_decommission(self) -> None: ...
     async def cleanup(self) -> int: ...
-    async def remove(self, host_id: str, *, force: bool = False, order: str = "") -> None: ...
+    async def remove(self, host_id: str, *, force: bool = False) -> None: ...
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int: ...
 
     # ruff: enable[D102]
-
-
-def is_removable_by_gossip(gossiper: AsyncGossiper, member: Member) -> bool:
-    """Return True if gossip still lists ``member``, in a generation whose removal also covers its entry."""
-    return any(
-        view.host_id == member.host_id and view.status != Status.REMOVED and view.generation >= member.last_generation
-        for view in gossiper.members()
-    )
 
 
 class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
@@ -208,13 +200,6 @@ class ShardedGossipAdmin(GossipAdmin):
             )
         self._check_roster_is_known()
 
-    def _add_application_members(self, response: gossip_pb.GetRevocationsResponse) -> None:
-        roster, entries = self._sharded_node.roster, {entry.host_id: entry for entry in response.members}
-        for host_id, member in roster.members.items():
-            entry = entries.get(host_id) or response.members.add(endpoint=member.endpoint, host_id=host_id)
-            entry.certificate = entry.certificate or member.certificate
-            entry.departed = roster.is_removed(member)
-
     def _expand_host_id(self, prefix: str) -> str:
         """Return the host id in the roster or in gossip that starts with ``prefix``, or ``prefix`` if there is none."""
         node = self._sharded_node
@@ -224,15 +209,6 @@ class ShardedGossipAdmin(GossipAdmin):
             raise ValueError(f"host id prefix {prefix!r} is ambiguous; use a longer prefix")
         return matches[0] if len(matches) == 1 else prefix
 
-    def _find_removal_target(self, name: str) -> RemovalTarget:
-        node = self._sharded_node
-        member = node.roster.members.get(self._expand_host_id(name))
-        if member is None:
-            return super()._find_removal_target(name)
-        if is_removable_by_gossip(node.gossiper, member):
-            return super()._find_removal_target(member.host_id)
-        return RemovalTarget(member.host_id, member.endpoint, member.last_generation, "")
-
     async def _remove(self, request: gossip_pb.RemoveRequest) -> gossip_pb.RemoveResponse:
         node, members = self._sharded_node, self._sharded_node.roster.members
         host_id = self._expand_host_id(request.host_id)
@@ -240,7 +216,7 @@ class ShardedGossipAdmin(GossipAdmin):
             self._check_roster_is_known()
             return await super()._remove(request)
         try:
-            await node.remove(host_id, force=request.force, order=request.order)
+            await node.remove(host_id, force=request.force)
         except (ClusterError, StoreError) as error:
             raise LifecycleError(str(error)) from None
         return gossip_pb.RemoveResponse(endpoint=members[host_id].endpoint, host_id=host_id)

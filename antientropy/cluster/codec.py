@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
@@ -10,7 +9,7 @@ from typing import Final
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster
 from antientropy.errors import PeerMessageError
-from antientropy.limits import REMOVAL_PROOFS_MAX, REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
+from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
 from antientropy.repair.rpc.codec import ENDPOINT_BYTES_MAX
 from antientropy.v1 import repair_pb2 as pb
 
@@ -18,8 +17,6 @@ from antientropy.v1 import repair_pb2 as pb
 _ID_BYTES_MAX: Final = 64
 #: The maximum length of the name of a data center or a rack.
 _NAME_BYTES_MAX: Final = 256
-#: The maximum length of a certificate chain with a signature, and of a proof. A full roster still fits in one message.
-_PROOF_BYTES_MAX: Final = 10_240
 #: The highest generation or sequence number. It leaves room for the increments of a member that has to exceed one.
 _COUNTER_MAX: Final = 2**63
 _DIGIT_VALUES: Final = bytes.maketrans(b"0123456789abcdef", bytes(range(16)))
@@ -48,24 +45,14 @@ def decode_partitions(data: bytes) -> frozenset[int]:
     return frozenset(partition for partition in range(PARTITIONS) if mask >> partition & 1)
 
 
-def serialize_entry(member: Member) -> bytes:
-    """Return the bytes that the signature of an entry covers."""
-    fields = [getattr(member, name) for name in _COPIED_FIELDS]
-    return json.dumps([*fields, member.partitions.hex(), sorted(member.sources)]).encode()
-
-
-def encode_roster(roster: Roster, *, with_signatures: bool = True) -> pb.Roster:
-    """Encode a roster. Without signatures, equal rosters have equal encodings."""
+def encode_roster(roster: Roster) -> pb.Roster:
+    """Encode a roster. Equal rosters have equal encodings."""
     message = pb.Roster(created_at=roster.created_at, removed=roster.removed)
-    if with_signatures:
-        message.proofs.extend(pb.Roster.Proof(host_id=host_id, text=text) for host_id, text in roster.proofs.items())
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
         message.members.add(
             partitions=packed_states,
             sources=encode_partitions(member.sources),
-            certificate=member.certificate if with_signatures else "",
-            signature=member.signature if with_signatures else "",
             **{name: getattr(member, name) for name in _COPIED_FIELDS},
         )
     return message
@@ -82,12 +69,7 @@ def decode_roster(message: pb.Roster) -> Roster:
         raise PeerMessageError("invalid roster: a host ID appears twice")
     for host_id in message.removed:
         _check_length("host ID", host_id, 1, _ID_BYTES_MAX)
-    if len(message.proofs) > REMOVAL_PROOFS_MAX:
-        raise PeerMessageError(f"invalid roster: it has more than {REMOVAL_PROOFS_MAX} proofs")
-    for proof in message.proofs:
-        _check_length("proof", proof.host_id + proof.text, 1, _PROOF_BYTES_MAX)
-    proofs = {proof.host_id: proof.text for proof in message.proofs}
-    roster = Roster(message.created_at, members, dict(message.removed), proofs)
+    roster = Roster(message.created_at, members, dict(message.removed))
     check_size(roster)
     return roster
 
@@ -111,7 +93,6 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
     _check_length("endpoint", entry.endpoint, 1, ENDPOINT_BYTES_MAX)
     _check_length("data center", entry.datacenter, 0, _NAME_BYTES_MAX)
     _check_length("rack", entry.rack, 0, _NAME_BYTES_MAX)
-    _check_length("signature", entry.certificate + entry.signature, 0, _PROOF_BYTES_MAX)
     states = entry.partitions.hex().encode().translate(_DIGIT_VALUES)
     if len(states) != PARTITIONS or states.translate(None, _VALID_STATES):
         raise PeerMessageError(f"invalid roster: the partition states of {entry.host_id} are malformed")
@@ -124,7 +105,7 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
     sources = decode_partitions(entry.sources)
     if any(states[partition] not in HOLDING_STATES for partition in sources):
         raise PeerMessageError(f"invalid roster: {entry.host_id} is a source of a partition that it does not hold")
-    fields = {name: getattr(entry, name) for name in (*_COPIED_FIELDS, "certificate", "signature")}
+    fields = {name: getattr(entry, name) for name in _COPIED_FIELDS}
     return Member(partitions=states, sources=sources, **fields)
 
 

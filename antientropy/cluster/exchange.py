@@ -33,8 +33,6 @@ from peerkit.logs import LogLimiter, get_logger
 
 logger = get_logger(__name__)
 
-#: With TLS, the gossip key under which a member publishes its consent to its own removal, or to its predecessors'.
-CONSENT_KEY: Final = "antientropy.consent"
 #: The number of peers with a different roster that a member contacts per gossip interval.
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
@@ -202,9 +200,6 @@ class RosterExchange:
         if len(response.watermarks) != len(WATERMARK_KEYS) * request.with_watermarks:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
         columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
-        if host_id in ring.roster.members:
-            removed_ids = {member.host_id for member in ring.roster.members.values() if roster.is_removed(member)}
-            ring.reported_removals[host_id] = removed_ids
         if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
             return None
         # A peer that remembers a later entry from before a restore has not saved this one.
@@ -223,7 +218,7 @@ class RosterExchange:
         """
         ring, gossiper = self._ring, self._gossiper
         views = gossiper.members()
-        await ring.update_member(self._refresh_entry)
+        await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
         if (removals := self._find_removals(views)).removed:
             await ring.merge(removals)
         peers = [
@@ -242,12 +237,6 @@ class RosterExchange:
             await ring.update(self._create_cluster)
         await self._publish()
 
-    def _refresh_entry(self, roster: Roster) -> Member:
-        member, signatures = roster.members[self._ring.host_id], self._ring.signatures
-        # A new signature spreads only with a new version. Newcomers need it once the old CA has been retired.
-        is_renewed = signatures is not None and member.certificate != signatures.certificate
-        return replace(member, generation=self._gossiper.generation, sequence=member.sequence + is_renewed)
-
     def _find_removals(self, views: Iterable[EndpointView]) -> Roster:
         """Return the removals of the other members that have left, been removed or been replaced.
 
@@ -261,33 +250,10 @@ class RosterExchange:
                 member = ring.roster.members.get(host_id)
                 if member is None or host_id == ring.host_id or member.joined > generation:
                     continue
-                order = self._gossiper.get_removal_order(view.endpoint)
-                # The state that announces a removal has a higher generation than the member that the order names.
-                removed_generation = min(generation, member.last_generation) if order else generation
-                proof = order or view.get(CONSENT_KEY) or ""
-                removal = Roster(removed={host_id: removed_generation}, proofs={host_id: proof})
                 roster = ring.roster.merge(removals)
                 if host_id in roster.members and not roster.find_sole_sources(host_id):
-                    try:
-                        removals = removals.merge(ring.verify(removal))
-                    except PeerMessageError as error:
-                        if gone or proof:  # Otherwise a replacement has yet to publish its consent.
-                            self._log_limiter.log(logger, logging.WARNING, host_id, "%s", error)
+                    removals = removals.merge(Roster(removed={host_id: generation}))
         return removals
-
-    async def publish_consent(self, *, is_leaving: bool) -> None:
-        """With TLS, publish the proof with which peers remove this member's predecessors, and itself if it is leaving.
-
-        Raises:
-            GossipError: Gossip is disabled.
-        """
-        ring, gossiper = self._ring, self._gossiper
-        view = gossiper.member(gossiper.endpoint)
-        if ring.signatures is None or view is None:
-            return
-        removals = [*view.replaces, *([(ring.host_id, gossiper.generation)] if is_leaving else [])]
-        if is_leaving or (removals and view.get(CONSENT_KEY) is None):
-            await gossiper.publish({CONSENT_KEY: ring.signatures.sign_consent(removals)})
 
     async def _publish(self) -> None:
         ring, gossiper = self._ring, self._gossiper
@@ -296,7 +262,6 @@ class RosterExchange:
         with suppress(NotRunningError, LifecycleError):
             if view is not None and view.get(DIGEST_KEY) != ring.digest:
                 await gossiper.publish({DIGEST_KEY: ring.digest})
-            await self.publish_consent(is_leaving=False)
             if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
                 gossiper.set_status(Status.LEAVING if ring.member.is_leaving else Status.NORMAL)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import xxhash
@@ -38,9 +38,6 @@ from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, Status
 from peerkit.tasks import shield_quietly
-
-if TYPE_CHECKING:
-    from antientropy.cluster.signatures import RosterSignatures
 
 #: The gossip key under which a member publishes the digest of its roster.
 DIGEST_KEY: Final = "antientropy.roster"
@@ -84,10 +81,6 @@ class Ring:
         self._withdrawn: frozenset[int] = frozenset()
         self._ranges: Sequence[ReplicatedRange] | None = None
         self._commits: set[asyncio.Task[None]] = set()
-        self.signatures: RosterSignatures | None = None
-        """The signer and verifier of rosters, or None without TLS. Set it before :meth:`open`."""
-        self.reported_removals: Final[dict[str, Collection[str]]] = {}
-        """The host IDs of this roster that each of its members reported as removed when it was last called."""
         self.host_id = ""
         """The host ID of this member, or an empty string until :meth:`open` has finished."""
         self.roster = Roster()
@@ -239,11 +232,11 @@ class Ring:
         """Merge the roster of a peer, as :meth:`update` does.
 
         Raises:
-            PeerMessageError: A signature is missing or invalid, or the result would have too many members.
+            PeerMessageError: The result would have too many members.
         """
 
         def change(roster: Roster) -> Roster:
-            merged, may_lack_rows = merge_peer_roster(roster, self.host_id, self.verify(other))
+            merged, may_lack_rows = merge_peer_roster(roster, self.host_id, other)
             codec.check_size(merged)
             if may_lack_rows:
                 self.change_counts[:] = [count + 1 for count in self.change_counts]
@@ -251,22 +244,8 @@ class Ring:
 
         await self.update(change)
 
-    def verify(self, other: Roster) -> Roster:
-        """Return the part of ``other`` that may be merged.
-
-        Raises:
-            PeerMessageError: With TLS, ``other`` has a change that is not signed by its member or by an operator.
-        """
-        if self.signatures is None:
-            return replace(other, proofs={})
-        views = sorted(self._gossiper.members(), key=lambda view: view.alive)  # A host ID may have several endpoints.
-        liveness = {view.host_id or "": view.alive for view in views if view.status not in GONE_STATUSES}
-        return self.signatures.verify(self.roster, other, liveness | {self.host_id: True}, self.reported_removals)
-
     async def _commit(self, roster: Roster, host_id: str) -> None:
         member = roster.members[host_id]
-        if self.signatures is not None and member != self.roster.members.get(host_id):
-            roster = roster.with_member(self.signatures.sign_entry(member))
         was_open = _find_writable(self.member) if self.host_id else None
         is_open = _find_writable(member) & (not roster.is_removed(member))
         data = codec.encode_roster(roster).SerializeToString(deterministic=True)
@@ -284,8 +263,7 @@ class Ring:
         if self.host_id and (previous_states := self.member.partitions) != member.partitions:
             for partition in range(PARTITIONS):
                 self.change_counts[partition] += previous_states[partition] != member.partitions[partition]
-        content = codec.encode_roster(roster, with_signatures=False).SerializeToString(deterministic=True)
-        self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(content), None
+        self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(data), None
         self.notify()
 
     def _write_open_partitions(self, is_open: Buckets) -> None:

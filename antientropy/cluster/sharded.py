@@ -21,7 +21,6 @@ from antientropy.cluster.admin import (
     ShardedGossipAdmin,
     ShardedRepairAdmin,
     build_ring_overview,
-    is_removable_by_gossip,
 )
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
@@ -30,7 +29,7 @@ from antientropy.cluster.ring import DIGEST_KEY, REMOVED_MESSAGE, Ring
 from antientropy.config import RepairConfig
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import partition_of
-from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState, Roster
+from antientropy.core.roster import WRITABLE_STATES, PartitionState, Roster
 from antientropy.core.rows import Row
 from antientropy.core.schedule import SchedulerSettings
 from antientropy.errors import (
@@ -44,7 +43,7 @@ from antientropy.limits import REPLICAS_MAX
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.replica.indexed import in_thread
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport
+from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport, Status
 from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
 
@@ -178,10 +177,6 @@ class ShardedNode(ReplicaNode):
         await super().start()
 
     async def _start_repair(self) -> None:
-        if (tls := self.gossiper.config.credentials()) is not None:
-            from antientropy.cluster.signatures import RosterSignatures  # noqa: PLC0415 - an optional dependency
-
-            self._ring.signatures = RosterSignatures(tls, self._clock)
         await self._ring.open(self._replication_factor)
         self._is_joining = not self._ring.member.find_partitions(PartitionState.COMPLETE)
         await super()._start_repair()
@@ -235,7 +230,6 @@ class ShardedNode(ReplicaNode):
             is_known = self._ring.is_removed or await self._exchange.exchange_with(self._ring.roster.members)
             # A change whose caller has given up is saved without the lock, and may have given partitions back.
             if is_known and self._handoff.status().is_idle:
-                await self._exchange.publish_consent(is_leaving=True)
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
@@ -533,13 +527,12 @@ class ShardedNode(ReplicaNode):
         ring = self._ring
         await ring.update_member(lambda roster: replace(roster.members[ring.host_id], is_leaving=is_leaving))
 
-    async def remove(self, host_id: str, *, force: bool = False, order: str = "") -> None:
+    async def remove(self, host_id: str, *, force: bool = False) -> None:
         """Permanently remove a dead member, even one that gossip has forgotten. Its partitions get new owners.
 
         Args:
             host_id: The host ID of the member.
             force: Remove the member even if this node cannot reach a majority, or if rows would be lost.
-            order: The operator's signed order, which a cluster with TLS requires.
 
         Raises:
             ClusterError: The member is unknown or alive, or removing it is unsafe.
@@ -552,30 +545,14 @@ class ShardedNode(ReplicaNode):
             state = "is not a member" if member is None else "is alive; decommission it instead"
             raise ClusterError(f"cannot remove {host_id}: it {state}")
         if not force:
-            # This node may be rejecting the replies of the members that have already removed it.
-            agreeing_ids = {peer for peer, removed in self._ring.reported_removals.items() if host_id in removed}
-            self._check_removal(host_id, len({self._ring.host_id, *replies, *agreeing_ids}))
-        self._check_order(member, order)
-        removal = Roster(removed={host_id: member.last_generation}, proofs={host_id: order})
+            self._check_removal(host_id, len(replies) + 1)
+        removal = Roster(removed={host_id: member.last_generation})
         if not self.roster.merge(removal).is_removed(member):
             raise ClusterError(f"cannot remove {host_id}: the list of removed members is full of later generations")
-        if is_removable_by_gossip(self.gossiper, member):
-            self.gossiper.remove(host_id, order=order)
+        if any(view.host_id == host_id and view.status != Status.REMOVED for view in self.gossiper.members()):
+            self.gossiper.remove(host_id)
         await self._ring.merge(removal)
         await self._exchange.exchange_with(self.roster.members)
-
-    def _check_order(self, member: Member, order: str) -> None:
-        """Check that the operator's order is current, and that the peers will accept it."""
-        tls, signatures = self.gossiper.config.credentials(), self._ring.signatures
-        if tls is None or signatures is None or (tls.optional and not order):
-            return
-        if not order:
-            raise ClusterError(f"cannot remove {member.host_id}: with TLS, an operator must sign; use nodetool --tls")
-        # The member counts as alive, so that an expired order is rejected.
-        if error := signatures.find_proof_error(
-            order, member.host_id, member.last_generation, member, is_alive=True, is_confirmed=False
-        ):
-            raise ClusterError(f"cannot remove {member.host_id}: {error}")
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:
         roster = self.roster

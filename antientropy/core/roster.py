@@ -62,7 +62,7 @@ from functools import cached_property
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
-from antientropy.limits import REMOVAL_PROOFS_MAX, REMOVED_MEMBERS_MAX
+from antientropy.limits import REMOVED_MEMBERS_MAX
 
 #: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
 SPONSORS: Final = 2
@@ -112,9 +112,6 @@ class Member:
     """The :class:`PartitionState` of each partition."""
     sources: frozenset[int] = frozenset()
     """The partitions that have been complete on the member since it enrolled."""
-    certificate: str = field(default="", compare=False, repr=False)
-    """With TLS, the certificate with which the member signed this entry, in base64."""
-    signature: str = field(default="", compare=False, repr=False)
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -125,7 +122,8 @@ class Member:
 
     @property
     def last_generation(self) -> int:
-        """The generation that a removal of this member must name. A malicious member may claim to have joined later."""
+        """The generation that a removal of this member must name."""
+        # A member that has lost its saved generation while its clock was set back restarts below ``joined``.
         return max(self.joined, self.generation)
 
     def find_partitions(self, *states: PartitionState) -> list[int]:
@@ -158,8 +156,6 @@ class Roster:
     """The members by host ID."""
     removed: Mapping[str, int] = field(default_factory=dict)
     """The highest removed generation of each removed host ID."""
-    proofs: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
-    """With TLS, the signed justification for each of the latest removals, by host ID, oldest first."""
 
     def is_removed(self, member: Member) -> bool:
         """Return True if the store that ``member`` describes has been removed from the cluster."""
@@ -171,9 +167,8 @@ class Roster:
         removed = dict(sorted(dict(removals).items(), key=lambda item: (item[1], item[0]))[-REMOVED_MEMBERS_MAX:])
         entries = sorted([*self.members.values(), *other.members.values()], key=lambda member: member.version)
         members = {member.host_id: member for member in entries if member.joined > removed.get(member.host_id, -1)}
-        proofs = [*(item for item in self.proofs.items() if item[0] not in other.proofs), *other.proofs.items()]
         created_at = min(filter(None, (self.created_at, other.created_at)), default=0)
-        return Roster(created_at, members, removed, dict(proofs[-REMOVAL_PROOFS_MAX:]))
+        return Roster(created_at, members, removed)
 
     def with_member(self, member: Member) -> Roster:
         """Return a copy with ``member`` as the entry for its host ID."""

@@ -274,8 +274,6 @@ class Roster(_message.Message):
         SEQUENCE_FIELD_NUMBER: _builtins.int
         PARTITIONS_FIELD_NUMBER: _builtins.int
         SOURCES_FIELD_NUMBER: _builtins.int
-        CERTIFICATE_FIELD_NUMBER: _builtins.int
-        SIGNATURE_FIELD_NUMBER: _builtins.int
         host_id: _builtins.str
         endpoint: _builtins.str
         datacenter: _builtins.str
@@ -294,9 +292,6 @@ class Roster(_message.Message):
         """The state of each of the 256 partitions, as 4 bits each, with the first partition in the high bits."""
         sources: _builtins.bytes
         """The partitions that have been complete on the member since it enrolled, as a little-endian bit mask."""
-        certificate: _builtins.str
-        """With TLS, the member's certificate and its signature over the other fields, in base64."""
-        signature: _builtins.str
         def __init__(
             self,
             *,
@@ -312,34 +307,10 @@ class Roster(_message.Message):
             sequence: _builtins.int = ...,
             partitions: _builtins.bytes = ...,
             sources: _builtins.bytes = ...,
-            certificate: _builtins.str = ...,
-            signature: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "datacenter", b"datacenter", "endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "is_leaving", b"is_leaving", "joined", b"joined", "partitions", b"partitions", "placement_key", b"placement_key", "rack", b"rack", "replication_factor", b"replication_factor", "sequence", b"sequence", "signature", b"signature", "sources", b"sources"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
-    class Proof(_message.Message):
-        """The justification for a removal: an operator's signed order, or the signed consent of the member."""
-
-        DESCRIPTOR: _descriptor.Descriptor
-
-        HOST_ID_FIELD_NUMBER: _builtins.int
-        TEXT_FIELD_NUMBER: _builtins.int
-        host_id: _builtins.str
-        text: _builtins.str
-        def __init__(
-            self,
-            *,
-            host_id: _builtins.str = ...,
-            text: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "text", b"text"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["datacenter", b"datacenter", "endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "is_leaving", b"is_leaving", "joined", b"joined", "partitions", b"partitions", "placement_key", b"placement_key", "rack", b"rack", "replication_factor", b"replication_factor", "sequence", b"sequence", "sources", b"sources"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -366,7 +337,6 @@ class Roster(_message.Message):
     CREATED_AT_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
-    PROOFS_FIELD_NUMBER: _builtins.int
     created_at: _builtins.int
     """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
     @_builtins.property
@@ -375,21 +345,16 @@ class Roster(_message.Message):
     def removed(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The highest removed generation of each removed host ID."""
 
-    @_builtins.property
-    def proofs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Roster.Proof]:
-        """With TLS, the proofs for the latest removals, oldest first."""
-
     def __init__(
         self,
         *,
         created_at: _builtins.int = ...,
         members: _abc.Iterable[Global___Roster.Member] | None = ...,
         removed: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        proofs: _abc.Iterable[Global___Roster.Proof] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "members", b"members", "proofs", b"proofs", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "members", b"members", "removed", b"removed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,8 +37,8 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
         raise click.UsageError("--leaders cannot be combined with --store or --tls")
     if settings["overload"] and (settings["store"] or settings["leaders"]):
         raise click.UsageError("--overload cannot be combined with --store or --leaders")
-    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb")):
-        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload or --lmdb")
+    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb", "tls")):
+        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload, --lmdb or --tls")
     settings["seconds"] = settings["seconds"] or (SHARDED_SECONDS if settings["sharded"] else SECONDS)
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()

@@ -82,12 +82,6 @@ def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
     assert not uncovered
 
 
-@pytest.mark.slow
-def test_sharded_cluster_with_tls_keeps_writes_and_deletions_through_handoffs() -> None:
-    counts = assert_no_violation(Options(seed=2, sharded=True, tls=True, seconds=SHARDED_SECONDS))
-    assert {"writes accepted", "deletes accepted", "rows dropped"} <= counts.keys()
-
-
 def test_every_fault_has_a_rate() -> None:
     assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
     assert SHARDED_FAULTS.keys() == SHARDED_RATES.keys()

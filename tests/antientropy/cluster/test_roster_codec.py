@@ -10,7 +10,7 @@ from sharded_nodes import ShardedCluster, in_cluster
 
 from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.core.roster import Member, Roster
-from antientropy.errors import PeerMessageError
+from antientropy.errors import ClusterError, PeerMessageError
 from antientropy.limits import METADATA_ENTRY_BYTES_MAX, REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
@@ -99,3 +99,27 @@ async def test_member_rejects_a_valid_roster_that_would_make_its_own_too_large(c
     with pytest.raises(CallError, match="most"):
         await node.repair_service.peer_service.unary("ExchangeRoster", request, "test")
     assert list(node.roster.members) == [cluster.host_id(1)]
+
+
+async def send_roster(cluster: ShardedCluster, roster: Roster) -> None:
+    request = pb.ExchangeRosterRequest(
+        keyspace=cluster[1].keyspace, host_id=cluster.host_id(1), caller="a", roster=encode_roster(roster)
+    )
+    await cluster[1].repair_service.peer_service.unary("ExchangeRoster", request, "test")
+
+
+@in_cluster
+async def test_member_that_restarted_with_a_lower_generation_can_be_removed(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
+    await send_roster(cluster, Roster(7, {"a": replace(MEMBER, generation=MEMBER.joined - 1)}))
+    await cluster[1].remove("a", force=True)
+    assert "a" not in cluster[1].roster.members
+
+
+@in_cluster
+async def test_removal_that_the_roster_cannot_remember_fails(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
+    removed = {f"h{number}": MEMBER.generation + 1 for number in range(REMOVED_MEMBERS_MAX)}
+    await send_roster(cluster, replace(ROSTER, removed=removed))
+    with pytest.raises(ClusterError, match="full"):
+        await cluster[1].remove("a", force=True)

@@ -135,6 +135,31 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
 
 @pytest.mark.slow
 @in_cluster
+async def test_removal_of_a_forgotten_member_reaches_the_members_that_were_down(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3, forget_seconds=30)
+    await cluster.kill(2, 3)
+    await cluster.wait_until(lambda: cluster[1].gossiper.member(cluster.endpoint(2)) is None)
+    await cluster[1].remove(cluster.host_id(2), force=True)
+    await cluster.kill(1)
+    await cluster.start(1, 3, 4)
+    await cluster.settle()
+    await cluster.start(2)
+    await cluster.wait_until(lambda: "removed" in (cluster[2].failure or ""))
+
+
+@pytest.mark.slow
+@in_cluster
+async def test_removal_through_gossip_alone_reaches_the_roster(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.kill(2)
+    await asyncio.sleep(10)
+    cluster[1].gossiper.remove(cluster.host_id(2))
+    await cluster.settle()
+    assert cluster.host_id(2) in cluster[3].roster.removed
+
+
+@pytest.mark.slow
+@in_cluster
 async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.kill(3)

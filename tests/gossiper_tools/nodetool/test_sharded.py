@@ -17,7 +17,6 @@ import grpc.aio
 import pytest
 import yaml
 from browser import open_in_browser
-from certificates import Authority
 from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
 
@@ -262,27 +261,6 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
     assert await node.recreate_lost_partitions([]) == 0
     assert await cluster.query(node, "recreate", "--yes") == {"recreated_count": lost_count, "lost_count": 0}
     assert (await cluster.query(node, "status"))["warnings"] == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("forget_seconds", [0, 1])
-async def test_removal_with_tls_requires_an_order(cluster: Cluster, tmp_path: Path, forget_seconds: int) -> None:
-    authority = Authority(tmp_path, "test")
-    node, dead = [await cluster.add(2, tls=authority.issue(name), forget_seconds=forget_seconds) for name in "ab"]
-    host_id, endpoint = dead.gossiper.host_id, dead.gossiper.endpoint
-    await cluster.settle()
-    await cluster.stop(dead)
-    await wait_until(lambda: not forget_seconds or node.gossiper.member(endpoint) is None)
-    arguments = ("--tls", str(authority.issue("alice", "operator")), "removenode", "--force", host_id[:8])
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while True:  # Gossip rejects the removal of a member that was alive a moment ago.
-            with pytest.raises((ClusterError, LifecycleError)) as rejection:
-                await node.remove(host_id, force=True)
-            if "operator" in str(rejection.value):
-                break
-            await asyncio.sleep(0.1)
-    assert (await cluster.run(node, *arguments)).status == 0
-    assert host_id not in node.roster.members
 
 
 @pytest.mark.slow

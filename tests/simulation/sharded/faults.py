@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
-from functools import partial
 from random import Random
 from typing import Final, cast
 
@@ -113,7 +112,7 @@ async def remove(
 ) -> None:
     """Remove a node that is dead or only cut off, and later let it try to come back with its store.
 
-    The operator gives the order on any member except ``bystanders``.
+    The operator runs the removal on any member except ``bystanders``.
     """
     if not _claim_loss(world, machine):
         return
@@ -130,7 +129,7 @@ async def remove(
         if not operators:
             continue
         host = rng.choice(operators)
-        if await world.operate(host, f"remove {host_id[:4]}", partial(host.remove, host_id=host_id, force=force)):
+        if await world.operate(host, f"remove {host_id[:4]}", lambda node: node.remove(host_id, force=force)):
             break
     await world.hold_fault(seconds)
     world.network.cut_off([machine.endpoint], endpoints, "both", heal=True)

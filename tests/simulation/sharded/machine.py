@@ -13,7 +13,6 @@ from typing import Any, Final, cast
 import numpy as np
 
 from antientropy import MemoryRowStore, RepairConfig, Row, RowStore, SchedulerSettings, ShardedNode, TokenRange
-from antientropy.cluster.admin import ShardedGossipAdmin
 from antientropy.cluster.ring import ROSTER_KEY
 from antientropy.core.tombstones import Buckets, Versions
 from antientropy.errors import StoreClosedError
@@ -65,9 +64,8 @@ class ShardedMachine(Machine):
         oracle: Oracle,
         replication_factor: int,
         schedule: SchedulerSettings,
-        ca_directory: Path | None,
     ) -> None:
-        super().__init__(number, network, directory, rng, settings, ca_directory=ca_directory)
+        super().__init__(number, network, directory, rng, settings)
         self.oracle = oracle
         self.replication_factor = replication_factor
         self.crash_countdown: int | None = None
@@ -95,7 +93,6 @@ class ShardedMachine(Machine):
             host_id=self.host_id,
             replace=self.replaces,
             random_seed=self.rng.getrandbits(63),
-            tls=self._get_certificate(),
             **self.settings,
         )
         node = ShardedNode(
@@ -111,15 +108,6 @@ class ShardedMachine(Machine):
         repair_transport.serve(self.network, self.endpoint, node.repair_service.peer_service)
         self._observe_stale_checks(node)
         return node
-
-    async def remove(self, node: ShardedNode, host_id: str, *, force: bool) -> None:
-        """Remove a member through the node on this machine, with the order that ``nodetool`` would sign."""
-        order = ""
-        if self.ca_directory is not None:
-            with suppress(ValueError):  # The node then reports that it does not know the member.
-                target = ShardedGossipAdmin(node, None)._find_removal_target(host_id)
-                order = self.sign_removal("remove", target)
-        await node.remove(host_id, force=force, order=order)
 
     def _observe_stale_checks(self, node: ShardedNode) -> None:
         watermarks, disk = node.repair_service.peer_service.watermarks[node.keyspace], self.disk

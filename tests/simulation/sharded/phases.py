@@ -113,20 +113,16 @@ async def _tend_roster(world: ShardedWorld) -> None:
         views = machine.running.gossiper.members()
         gone |= {view.host_id for view in views if view.host_id and view.status not in GONE_STATUSES} - host_ids
     for host_id in sorted(gone):
-        await world.operate(machine, f"remove {host_id[:4]}", partial(_remove, machine, host_id))
-    if world.options.tls:  # Members reject a minority's removal whose order is outdated, until the operator repeats it.
-        for other in world.members:
-            for host_id in sorted(other.running.roster.members.keys() - host_ids - gone if other.running else ()):
-                await world.operate(other, f"remove {host_id[:4]}", partial(_remove, other, host_id))
+        await world.operate(machine, f"remove {host_id[:4]}", partial(_remove, host_id))
     if roster.find_lost_partitions() and roster.members.keys() == host_ids:
         await world.operate(machine, "recreate", lambda node: node.recreate_lost_partitions())
 
 
-async def _remove(machine: ShardedMachine, host_id: str, node: ShardedNode) -> None:
+async def _remove(host_id: str, node: ShardedNode) -> None:
     if host_id in node.roster.members:
-        await machine.remove(node, host_id, force=True)
+        await node.remove(host_id, force=True)
     else:
-        node.gossiper.remove(host_id, order=machine.sign_as_operator(node.gossiper, "remove", host_id))
+        node.gossiper.remove(host_id)
 
 
 def _find_unrest(world: ShardedWorld) -> str:

@@ -93,7 +93,6 @@ class ShardedWorld(World):
             oracle=self.oracle,
             replication_factor=self.replication_factor,
             schedule=self._schedule,
-            ca_directory=self._ca_directory,
         )
         machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
         self.machines.append(machine)
