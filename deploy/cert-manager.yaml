@@ -57,7 +57,7 @@ spec:
   duration: 2160h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
 ---
-# This certificate can remove nodes and revoke certificates, so no pod mounts it.
+# This certificate can administer nodes over the network, so no pod mounts it.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
         LocalStopped,
         StateChanged,
     )
-    from gossiper.core.identity.removal import RemovalTarget
     from gossiper.core.messages import UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
@@ -82,7 +81,6 @@ __all__ = [
     "NotRunningError",
     "Owner",
     "PublishError",
-    "RemovalTarget",
     "StateChanged",
     "Status",
     "Tenure",

@@ -15,8 +15,7 @@ import dataclasses
 import functools
 import resource
 import sys
-import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -27,7 +26,6 @@ from google.protobuf.message import Message
 from gossiper.core.application_states import Status, can_transition
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
-from gossiper.core.identity.removal import RemovalTarget
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
@@ -67,12 +65,12 @@ class MemberRegistry(Protocol):
     The application publishes their host ids under ``ABSENT_MEMBERS_KEY``, so that ``nodetool status`` shows them.
     """
 
-    def list_absent_members(self) -> list[RemovalTarget]:
-        """Return the members that the application still counts and gossip does not know."""
+    def list_absent_members(self) -> Mapping[str, str]:
+        """Return the last endpoint, by host id, of each member that only the application knows."""
         ...
 
     async def remove_absent_member(self, host_id: str) -> None:
-        """Permanently remove one of those members, on the order of an operator."""
+        """Permanently remove one of those members, at the request of an operator."""
         ...
 
 
@@ -230,27 +228,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         fill_message(response.explanation, explanation, _LIVENESS_TO_PROTO)
         return response
 
-    @_rpc
-    async def GetRevocations(self, _: admin_pb2.GetRevocationsRequest) -> admin_pb2.GetRevocationsResponse:  # noqa: N802
-        """Return the revocation lists, and the certificate and the revocation state of every member."""
-        response = admin_pb2.GetRevocationsResponse(local_endpoint=self._node.endpoint)
-        revocations = self._runner.revocations
-        if revocations is None:
-            return response
-        from gossiper.member.revocations import list_member_certificates  # noqa: PLC0415 - requires TLS
-
-        signed_lists, state, members = self._node._read(  # noqa: SLF001 - as above
-            lambda engine: (revocations.get_texts(), revocations.format_state(), list_member_certificates(engine.state))
-        )
-        response.tls_enabled, response.digest = True, state.partition(",")[0]
-        response.signed_lists.extend(signed_lists)
-        for member in members:
-            fill_message(response.members.add(), member, {})
-        self._add_application_members(response)
-        for entry in response.members:
-            entry.uri, entry.key_id = revocations.identify(entry.certificate)
-        return response
-
     # -- operations --------------------------------------------------------------------------------------------------
 
     @_operation
@@ -312,25 +289,15 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         info = self._node.info()
         return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not is_active, generation=info.generation)
 
-    @_rpc
-    async def FindRemovalTarget(  # noqa: N802
-        self, request: admin_pb2.FindRemovalTargetRequest
-    ) -> admin_pb2.FindRemovalTargetResponse:
-        """Return what an operator's order to remove a member must name."""
-        return admin_pb2.FindRemovalTargetResponse(**self._find_removal_target(request.name)._asdict())
-
-    def _find_removal_target(self, name: str) -> RemovalTarget:
-        return self._find_absent_member(name) or self._node.find_removal_target(name)
-
-    def _find_absent_member(self, prefix: str) -> RemovalTarget | None:
-        """Return the member that only the application knows, if ``prefix`` matches its host id and no other."""
-        if not prefix or not isinstance(self._application, MemberRegistry):
+    def _find_absent_member(self, prefix: str, absent_ids: Collection[str]) -> str | None:
+        """Return the one of ``absent_ids`` that starts with ``prefix``, provided that no other host id does."""
+        matches = [host_id for host_id in absent_ids if host_id.startswith(prefix)]
+        if not prefix or not matches:
             return None
-        targets = [target for target in self._application.list_absent_members() if target.host_id.startswith(prefix)]
-        host_ids = {view.host_id or "" for view in self._node.members()} | {target.host_id for target in targets}
-        if targets and sum(host_id.startswith(prefix) for host_id in host_ids) > 1:
+        host_ids = {view.host_id or "" for view in self._node.members()}.union(matches)
+        if sum(host_id.startswith(prefix) for host_id in host_ids) > 1:
             raise LifecycleError(f"several host ids start with {prefix!r}; give more of the host id")
-        return targets[0] if targets else None
+        return matches[0]
 
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
@@ -340,60 +307,24 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         return await self._remove(request)
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
-        if isinstance(self._application, MemberRegistry) and (target := self._find_absent_member(request.host_id)):
-            self._check_removal_order(target, request.order)
-            await self._application.remove_absent_member(target.host_id)
-            return admin_pb2.RemoveResponse(endpoint=target.endpoint, host_id=target.host_id)
+        if isinstance(self._application, MemberRegistry):
+            absent_members = self._application.list_absent_members()
+            if absent_id := self._find_absent_member(request.host_id, absent_members):
+                await self._application.remove_absent_member(absent_id)
+                return admin_pb2.RemoveResponse(endpoint=absent_members[absent_id], host_id=absent_id)
         endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
-        host_id = self._node.remove(request.host_id, order=request.order)
+        host_id = self._node.remove(request.host_id)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
-
-    def _check_removal_order(self, target: RemovalTarget, signed_order: str) -> None:
-        """With TLS, require a current order for exactly ``target``. Gossip does this for the members that it knows."""
-        if (tls := self._node.config.credentials()) is None:
-            return
-        from peerkit.tls.orders import Order, verify_order  # noqa: PLC0415 - requires an optional dependency
-        from peerkit.tls.signatures import SignatureError  # noqa: PLC0415 - as above
-
-        try:
-            order, _ = verify_order(tls, signed_order)
-        except SignatureError as error:
-            raise LifecycleError(str(error)) from None
-        if (late_seconds := time.time() - order.expires_at) > 0:
-            raise LifecycleError(
-                f"the operator's order expired {late_seconds:.0f} s ago; compare the clocks, and try again"
-            )
-        if order != Order(
-            "remove", target.host_id, target.generation, order.expires_at, target.endpoint, target.replaces
-        ):
-            raise LifecycleError(f"the operator's order to {order} does not cover this removal")
 
     @_operation
     async def Assassinate(self, request: admin_pb2.AssassinateRequest) -> admin_pb2.AssassinateResponse:  # noqa: N802
         """Permanently remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
         self._check_can_assassinate(endpoint)
-        # Otherwise a mistyped address is reported as removed, while the intended member stays.
-        if self._node.member(endpoint) is None:
-            raise LifecycleError(
-                f"cannot assassinate {endpoint}: it is unknown to gossip on this node; check the address with "
-                "'nodetool status', and use 'nodetool removenode' if it is listed there"
-            )
         if self._application is not None and not request.force:
             self._application.check_remove()
-        self._node.assassinate(endpoint, force=request.force, order=request.order)
+        self._node.assassinate(endpoint, force=request.force)
         return admin_pb2.AssassinateResponse(endpoint=endpoint)
-
-    @_rpc
-    async def Revoke(self, request: admin_pb2.RevokeRequest) -> admin_pb2.RevokeResponse:  # noqa: N802
-        """Apply a signed revocation list, which then spreads to all members."""
-        self._require_gossip()
-        revocations = self._runner.revocations
-        if revocations is None:
-            raise LifecycleError("this node runs without TLS, so it has no certificates to revoke")
-        # The list may revoke the caller, whose call is then cancelled.
-        await asyncio.shield(self._loop.run(revocations.submit, request.signed_list))
-        return admin_pb2.RevokeResponse()
 
     @_rpc
     async def ReloadSeeds(self, _: admin_pb2.ReloadSeedsRequest) -> admin_pb2.ReloadSeedsResponse:  # noqa: N802
@@ -419,9 +350,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def _check_can_assassinate(self, endpoint: str) -> None:
         """Raise LifecycleError if ``endpoint`` must not be removed through gossip alone."""
-
-    def _add_application_members(self, response: admin_pb2.GetRevocationsResponse) -> None:
-        """Add the members and the certificates that the application remembers for longer than gossip does."""
 
     # -- node state --------------------------------------------------------------------------------------------------
 

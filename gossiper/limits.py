@@ -55,9 +55,8 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 
 #: The maximum total size of the keys and values that the application publishes. Gossip carries metadata, not bulk data.
 METADATA_BYTES_MAX: Final = 16 * 1024
-#: The maximum total size of the managed keys and their values. A signature with the longest certificate chain takes
-#: 10 KiB, and all others together less than 8 KiB. A removal has two signatures, but no claims or job runs.
-MANAGED_STATES_BYTES_MAX: Final = 24 * 1024
+#: The maximum total size of the managed keys and their values. Claims and job runs take most of it.
+MANAGED_STATES_BYTES_MAX: Final = 8 * 1024
 #: The maximum total size of one endpoint's keys and values, including the keys of tombstones.
 ENDPOINT_STATES_BYTES_MAX: Final = METADATA_BYTES_MAX + MANAGED_STATES_BYTES_MAX
 #: The maximum number of keys per endpoint, including the managed keys and tombstones.
@@ -79,22 +78,11 @@ TOKEN_MAX: Final = 2**53 - 1
 USER_EVENT_NAME_BYTES_MAX: Final = 256
 #: The maximum payload size. User events are meant as signals, and every node receives each one several times.
 USER_EVENT_PAYLOAD_BYTES_MAX: Final = 1024
-#: The maximum number of user events in one message. Verifying the signatures of this many takes about 50 ms.
+#: The maximum number of user events in one message. That many always fit, whatever their size.
 USER_EVENTS_PER_MESSAGE_MAX: Final = 256
-#: The maximum size of the user events that a node puts into one message, including their certificates and signatures.
-USER_EVENTS_BYTES_MAX: Final = MESSAGE_BYTES_MAX // 4
-#: The maximum size of an event's encoded signature. That of an RSA-8192 key fits.
-SIGNATURE_BYTES_MAX: Final = 2048
-#: The time for which a signed event is valid. It is also the tolerated difference between two nodes' clocks.
-USER_EVENT_LIFETIME_SECONDS: Final = 300
 #: A received event advances the Lamport clock to at most this many times the Unix time. Other nodes accept that time
 #: for as far ahead as they accept a generation, so no peer can push a node's clock to where its events are rejected.
 LAMPORT_TIMES_PER_SECOND_MAX: Final = 1_000_000
-
-# -- revocation --------------------------------------------------------------------------------------------------------
-
-#: The maximum number of revocation lists that a node holds. Only operators who sign concurrently create more than one.
-REVOCATION_LISTS_MAX: Final = 8
 
 # -- per-node resources ------------------------------------------------------------------------------------------------
 

@@ -101,8 +101,6 @@ LEADING_METHODS: Final = {
 }
 #: A pattern for the members of each public class that only other parts of this project use. The reference omits them.
 INTERNAL_MEMBERS: Final = {
-    "Gossiper": "get_removal_order|find_removal_target",
-    "AsyncGossiper": "get_removal_order|find_removal_target",
     "GossipConfig": "is_tls_optional|interval_ms|exchange_timeout_seconds",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
     "Channels": "enforce_revocations",

@@ -39,9 +39,6 @@ TARGETS: Final = {
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "leadership": ("gossiper/core/leadership.py", "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py"),
-    "state_signatures": ("gossiper/wire/signatures.py", "gossiper/wire/test_signatures.py"),
-    "event_signatures": ("gossiper/wire/event_signatures.py", "security/test_impersonation.py"),
-    "signatures": ("peerkit/tls/signatures.py", "peerkit/test_signatures.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
     "tombstones": (

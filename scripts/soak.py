@@ -2,9 +2,8 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, clusters with TLS,
-overloaded clusters, and sharded clusters. It also checks that the memory use of real nodes stays constant over 50 * N
-requests.
+simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, overloaded
+clusters and sharded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -24,7 +23,7 @@ SEEDS = 20_000
 #: The number of random messages to send to the listeners.
 FUZZ_INPUTS = 1_000_000
 #: The options of the kinds of simulation that cost the most.
-EXPENSIVE_SIMULATIONS = (["--store"], ["--tls"], ["--overload"], ["--sharded"])
+EXPENSIVE_SIMULATIONS = (["--store"], ["--overload"], ["--sharded"])
 #: The number of gossip simulations per expensive simulation.
 SEEDS_PER_STORE = 20
 #: The number of gossip simulations per simulation of leadership.

@@ -29,7 +29,6 @@ import pytest
 from effort import IS_SOAK
 from hypothesis import find, settings, strategies
 from hypothesis.internal.conjecture import providers
-from members import WITH_TLS
 from page_runner import OpenPage, PageRunner
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
@@ -232,7 +231,7 @@ def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterato
 @pytest.fixture
 def node_factory(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[NodeFactory]:
     """Provide a factory that starts individual nodes. They use TLS if the indirect parameter is True."""
-    with _managed_node_factory(tmp_path, with_tls=getattr(request, "param", False) or WITH_TLS) as create_node:
+    with _managed_node_factory(tmp_path, with_tls=getattr(request, "param", False)) as create_node:
         yield create_node
 
 

@@ -71,28 +71,18 @@ def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> Non
         "gossiper tls node 10.0.0.1",
         "gossiper tls node db-1.shop.internal 10.0.0.1",
         "gossiper tls node '*.shop.internal'  # shared by many nodes",
-        "gossiper tls node 10.0.0.1 --new     # after a revocation",
+        "gossiper tls node 10.0.0.1 --new     # if its URI is denied",
     )
 )
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option(
-    "--host-id",
-    type=click.UUID,
-    metavar="UUID",
-    help="Let the holder use this host id, or replace the member that has it.",
-)
 @click.option("--new", is_flag=True, help="Create a new identity instead of renewing the one in the output directory.")
 @_authority_option
 @_out_option
 @_days_option
 @output_option
-def node(
-    *, hosts: tuple[str, ...], host_id: uuid.UUID | None, new: bool, authority: Path, out: Path | None, **options: Any
-) -> None:
+def node(*, hosts: tuple[str, ...], new: bool, authority: Path, out: Path | None, **options: Any) -> None:
     """Issue a certificate for the nodes that are reachable at HOST."""
-    if new and host_id is not None:
-        raise click.UsageError("--new creates an identity and --host-id names an existing one; use only one of them")
-    name = str(uuid.uuid4() if new else host_id or "")
+    name = str(uuid.uuid4()) if new else ""
     _issue(authority, out or authority / hosts[0].replace("*", "wildcard"), "node", name=name, hosts=hosts, **options)
 
 

@@ -55,10 +55,6 @@ class ApplicationState(StrEnum):
     HEALTH = "HEALTH"
     LEADERSHIP = "LEADERSHIP"
     JOB_RUNS = "JOB_RUNS"
-    REVOCATIONS = "REVOCATIONS"
-    CERTIFICATE = "CERTIFICATE"
-    SIGNATURE = "SIGNATURE"
-    ORDER = "ORDER"
 
 
 #: The token in CAPABILITIES that advertises support for compact digests.
@@ -68,10 +64,8 @@ HEARTBEATS: Final = "heartbeats"
 #: The token in CAPABILITIES of a member that has a certificate, but still accepts plaintext connections.
 TLS_OPTIONAL: Final = "tls_optional"
 
-#: The keys that authenticate the other values (see ``messages.Signatures``). They are hidden from applications.
-PROOF_KEYS: Final = frozenset({ApplicationState.CERTIFICATE, ApplicationState.SIGNATURE, ApplicationState.ORDER})
 #: The keys that only the gossiper may write. The application may publish all other keys.
-MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
+MANAGED_KEYS: Final = frozenset(
     {
         ApplicationState.STATUS,
         ApplicationState.HOST_ID,
@@ -83,7 +77,6 @@ MANAGED_KEYS: Final = PROOF_KEYS | frozenset(
         ApplicationState.HEALTH,
         ApplicationState.LEADERSHIP,
         ApplicationState.JOB_RUNS,
-        ApplicationState.REVOCATIONS,
     }
 )
 

@@ -120,13 +120,6 @@ class HealthChangeRequested:
 
 
 @dataclass(frozen=True, slots=True)
-class RevocationsChanged:
-    """A request to publish the summary of this node's revocation lists."""
-
-    summary: str
-
-
-@dataclass(frozen=True, slots=True)
 class CandidacyRequested:
     """A request to become a candidate for a role, because the application has a job for it."""
 
@@ -168,10 +161,9 @@ class EnableRequested:
 
 @dataclass(frozen=True, slots=True)
 class RemoveRequested:
-    """A request to remove a dead node by host id. With TLS, ``order`` must be the operator's signed authorization."""
+    """A request to remove a dead node by host id."""
 
     host_id: str
-    order: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +172,6 @@ class AssassinateRequested:
 
     endpoint: str
     force: bool = False
-    order: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +201,6 @@ EngineEvent = (
     | Publish
     | StatusChangeRequested
     | HealthChangeRequested
-    | RevocationsChanged
     | CandidacyRequested
     | HigherTokenReported
     | JobCompleted

@@ -64,7 +64,6 @@ from gossiper.core.effects import (
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
-    RevocationsChanged,
     RoundDue,
     SeedsChanged,
     Send,
@@ -100,7 +99,6 @@ from gossiper.core.messages import (
     GossipDigestAck2,
     GossipDigestSyn,
     Heartbeat,
-    Incumbent,
     IndirectEchoAck,
     IndirectEchoRequest,
     Receipt,
@@ -108,9 +106,7 @@ from gossiper.core.messages import (
     Request,
     Rumour,
     Sender,
-    Signatures,
     Suspicion,
-    VersionedValue,
     ViewRequest,
     WatchRequest,
 )
@@ -121,7 +117,7 @@ from gossiper.core.protocol import check_protocol_version
 from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.table import LivenessCode
-from gossiper.core.versions import REMOVAL_STEP, Now
+from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
 from gossiper.limits import HEALTH_SCORE_MAX
 
@@ -171,8 +167,6 @@ class EngineConfig:
     forget_seconds: float = math.inf
     quiet_keys: tuple[str, ...] = ()
     allowed_networks: tuple[str, ...] = ()
-    signatures: Signatures | None = None
-    """The signer and verifier of published states, or None if states are not signed."""
 
 
 class GossipEngine:
@@ -209,7 +203,6 @@ class GossipEngine:
             now=now,
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
-            signatures=config.signatures,
             uses_monitors=config.uses_monitors,
         )
         self.local = LocalEndpoint(self.state, config.interval_ms)
@@ -321,7 +314,7 @@ class GossipEngine:
             self._recipients.handle_events(changes)
         self._record_publishes(effects)
         effects += self._send_rumours()
-        effects += self._report_rejections(event)
+        effects += self._report_rejections()
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
         return [*map(Notify, (*changes, *leader_changes)), *map(self._address_to_receiver, effects)]
 
@@ -358,23 +351,12 @@ class GossipEngine:
             if isinstance(effect, Published):
                 self.handover.record_publish(effect.version)
 
-    def _report_rejections(self, event: EngineEvent) -> list[Effect]:
-        """Return the metrics for rejected message entries, and a warning if any were forged."""
+    def _report_rejections(self) -> list[Effect]:
+        """Return the metrics for rejected message entries."""
         if not self.state.rejected:
             return []
         rejections, self.state.rejected = self.state.rejected, Counter()
-        effects: list[Effect] = [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
-        sender, _ = _get_origin(event)
-        if isinstance(event, RequestReceived) and event.request.sender.identity is not None:
-            sender += f" ({event.request.sender.identity})"
-        if rejection := self.user_events.last_rejection:
-            self.user_events.last_rejection = ""
-            effects.append(Warn(f"event {sender}", f"rejected a user event from {sender} in the name of {rejection}"))
-        if "forged" in rejections:
-            effects.append(
-                Warn(f"forged {sender}", f"rejected a forged state from {sender} for {self.state.last_forgery}")
-            )
-        return effects
+        return [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
 
     def _dispatch(self, event: EngineEvent) -> list[Effect]:  # noqa: PLR0912 - One case per event.
         match event:
@@ -528,7 +510,6 @@ class GossipEngine:
 
     def _handle_request(self, request: Request) -> list[Effect]:
         self._check_sender(request.sender)
-        self._check_identity(request)
         if isinstance(request, AddressedRequest):
             self._check_receiver(request.receiver)
         effects = self._dispatch_request(request)
@@ -639,23 +620,6 @@ class GossipEngine:
         if not self.state.is_allowed(sender.endpoint):
             raise PeerProtocolError("not_allowed", f"{sender.endpoint} is not in this node's allowed_networks")
 
-    def _check_identity(self, request: Request) -> None:
-        """Reject the request if the sender's certificate belongs to a node other than the one at its endpoint."""
-        sender, table = request.sender, self.state.table
-        slot = table.find_slot(sender.endpoint)
-        if sender.identity is None or slot is None:
-            return
-        # A new node at this address must be able to deliver its state, but cannot vote for its predecessor.
-        is_testimony = isinstance(request, IndirectEchoRequest | IndirectEchoAck | Suspicion)
-        if not is_testimony and not SHADOW_GENERATION < sender.generation == table.generation.item(slot):
-            return
-        host_id = self.state.find_holder_id(sender.endpoint, sender.generation)
-        if host_id is not None and not sender.identity.can_use_host_id(host_id):
-            raise PeerProtocolError(
-                "wrong_sender",
-                f"{sender.identity} claims endpoint {sender.endpoint}, which belongs to another node",
-            )
-
     def _record_call_duration(self, event: ReplyReceived) -> None:
         if isinstance(event.request, EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion) or (
             isinstance(event.reply, GossipDigestAck) and event.reply.compact and not event.reply.states
@@ -762,7 +726,6 @@ class GossipEngine:
         event: Publish
         | StatusChangeRequested
         | HealthChangeRequested
-        | RevocationsChanged
         | LeaveRequested
         | RemoveRequested
         | AssassinateRequested
@@ -780,9 +743,6 @@ class GossipEngine:
             case HealthChangeRequested(serving, reason):
                 self.local.publish_managed({ApplicationState.HEALTH: format_health(serving=serving, reason=reason)})
                 return []
-            case RevocationsChanged(summary):
-                self.local.publish_managed({ApplicationState.REVOCATIONS: summary})
-                return []
             case LeaveRequested():
                 # Leaving before NORMAL withdraws REPLACES, so the dead node is not forgotten.
                 keeps_replaces = (
@@ -792,28 +752,15 @@ class GossipEngine:
                     format_left_status(self.state.now.wall), {} if keeps_replaces else {ApplicationState.REPLACES: None}
                 )
                 return [*published_effects, *self._announce()]
-            case RemoveRequested(host_id, order):
-                return self._remove(build_removal(self.state, host_id), order)
-            case AssassinateRequested(endpoint, force, order):
-                removal_state = build_assassination(
-                    self.state, endpoint, health=self.monitors.health, force=force, order=order
-                )
-                return self._remove(removal_state, order)
+            case RemoveRequested(host_id):
+                return self._remove(build_removal(self.state, host_id))
+            case AssassinateRequested(endpoint, force):
+                return self._remove(build_assassination(self.state, endpoint, health=self.monitors.health, force=force))
             case Broadcast(user_event):
                 return self.user_events.broadcast(user_event)
 
-    def _remove(self, removal_state: EndpointState, order: str) -> list[Effect]:
+    def _remove(self, removal_state: EndpointState) -> list[Effect]:
         """Apply a removal and return a message for the removed node. All other nodes receive it as a rumour."""
-        signatures = self.state.signatures
-        if signatures is not None:
-            proof = (str(ApplicationState.ORDER), VersionedValue(removal_state.states_version, order))
-            removal_state = signatures.sign(replace(removal_state, values=(*removal_state.values, proof)))
-            # A new removal needs a current order even if its target is down.
-            host_id = removal_state.get(ApplicationState.HOST_ID) or ""
-            if error := signatures.find_error(
-                removal_state, Incumbent(host_id, removal_state.generation - REMOVAL_STEP)
-            ):
-                raise LifecycleError(f"cannot remove {removal_state.endpoint}: {error}")
         self.state.apply([removal_state], self.config.endpoint)
         return [Send(removal_state.endpoint, Removal(self.state.sender, removal_state))]
 

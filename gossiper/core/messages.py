@@ -31,15 +31,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossiper.core.application_states import MANAGED_KEYS, ReplacedNode
+from gossiper.core.application_states import MANAGED_KEYS
 from gossiper.core.versions import tick_of
 from gossiper.limits import ENDPOINT_STATES_BYTES_MAX, METADATA_BYTES_MAX, STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
-from peerkit.tls.identity import Identity
 
 #: The highest version of the gossip protocol that this code implements.
 PROTOCOL_VERSION: Final = 2
@@ -132,8 +131,6 @@ class Sender:
     """The version in which the message is written."""
     endpoint: str
     generation: int
-    identity: Identity | None = None
-    """The identity in the sender's TLS certificate, or None without TLS. It is not sent on the wire."""
     version_min: int = PROTOCOL_VERSION_MIN
     version_max: int = PROTOCOL_VERSION
     """Together with ``version_min``, the range of protocol versions that the sender supports."""
@@ -253,60 +250,6 @@ def take_states(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
     return tuple(batch)
 
 
-class Incumbent(NamedTuple):
-    """The member that this node knows at an endpoint, and does not consider down."""
-
-    host_id: str
-    generation: int
-
-
-class Signatures(Protocol):
-    """The interface for signing and verifying published states. It is only used with TLS.
-
-    A signature covers the full state of an endpoint: its generation, and every value and tombstone with its version.
-    The signature is itself one of the values, so any peer that relays the state also relays the signature. Heartbeats
-    and verdicts are not signed.
-    """
-
-    @property
-    def certificate(self) -> str:
-        """The local certificate in its published form. It changes when the certificate is renewed."""
-        ...
-
-    def sign(self, full_state: EndpointState) -> EndpointState:
-        """Return the full state with this node's signature added."""
-        ...
-
-    def filter_replaces(self, host_id: str, nodes: Iterable[ReplacedNode]) -> tuple[ReplacedNode, ...]:
-        """Return those of ``nodes``, newest first, that this node may claim to have replaced as ``host_id``."""
-        ...
-
-    def read_order_generation(self, signed_order: str) -> int:
-        """Return the generation that an operator's order names, or 0 if the order is not valid."""
-        ...
-
-    def find_error(
-        self, full_state: EndpointState, incumbent: Incumbent | None = None, *, historical: bool = False
-    ) -> str:
-        """Return the reason why ``full_state`` fails verification, or an empty string if it is authentic.
-
-        Only its own identity or a current order may displace an ``incumbent``. ``historical`` accepts a signer whose
-        certificate has since expired or been revoked.
-        """
-        ...
-
-    def sign_event(self, event: UserEvent, host_id: str, expires_at_ms: int) -> EventProof:
-        """Return the proof that this node, which has ``host_id``, has sent ``event``."""
-        ...
-
-    def verify_event(self, event: UserEvent, holder_id: str | None) -> EventVerification:
-        """Verify that the signer of ``event`` may use its endpoint, its host id, and ``holder_id`` if that is given.
-
-        ``holder_id`` is the host id of the member that has the event's endpoint. The caller checks the expiry.
-        """
-        ...
-
-
 @dataclass(slots=True, eq=False)  # Not frozen, because frozen instances take three times as long to create.
 class CompactDigests:
     """The decoded columns of a compact SYN. ``exchange.compact`` and the proto file describe the fields.
@@ -387,27 +330,6 @@ class Conviction:
 
 
 @dataclass(frozen=True, slots=True)
-class EventProof:
-    """The signature with which the node ``host_id`` has sent a user event."""
-
-    host_id: str
-    expires_at_ms: int
-    """The Unix time in milliseconds after which the event is rejected."""
-    certificate: str
-    signature: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventVerification:
-    """The result of verifying an :class:`EventProof`."""
-
-    error: str = ""
-    """The reason why the event must be rejected, or an empty string if it is accepted."""
-    signer: str = ""
-    """The name of the signer's certificate, or an empty string if the event was not verified."""
-
-
-@dataclass(frozen=True, slots=True)
 class UserEvent:
     """A message that the application on one node broadcasts to all nodes.
 
@@ -417,7 +339,6 @@ class UserEvent:
         payload: The application-defined content of the event.
         generation: The generation of the sender.
         lamport_time: A logical timestamp, higher than that of every user event that the sender had seen.
-        proof: The sender's signature while the message is in transit. It is None in what the application receives.
     """
 
     endpoint: str
@@ -425,7 +346,6 @@ class UserEvent:
     payload: bytes = b""
     generation: int = 0
     lamport_time: int = 0
-    proof: EventProof | None = field(default=None, compare=False, repr=False)
 
     @property
     def text(self) -> str:

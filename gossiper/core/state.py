@@ -21,9 +21,6 @@ These invariants hold before and after every method:
 10. A host id belongs to one endpoint. If two claimants have replied to probes, the higher (generation, endpoint) pair
     wins on every node. An endpoint that has never replied cannot take a host id from another.
 11. A node that left or was removed is forgotten at the time given in its STATUS, and that generation cannot return.
-12. With ``signatures``, the values and generations of peers are only accepted as their owners signed them. A state
-    whose signer has been revoked or has expired is *outdated*. It is accepted only as the first state of a member that
-    this node learned of at startup, so that a newcomer counts the same members as everybody else.
 
 Sources: Cassandra's ``Gossiper.applyStateLocally``, ``handleMajorStateChange``, ``markAlive``, ``convict``.
 """
@@ -78,12 +75,10 @@ from gossiper.core.messages import (
     EndpointState,
     GossipDigestAck,
     Heartbeat,
-    Incumbent,
     Int64Column,
     Liveness,
     Mask,
     Sender,
-    Signatures,
     Slots,
     VersionedValue,
     is_within_state_limits,
@@ -99,11 +94,6 @@ GUEST_SILENCE_INTERVALS: Final = 30
 JOINING_SILENCE_INTERVALS: Final = 300
 #: The number of intervals for which a silent endpoint is quarantined after it is forgotten. Cassandra uses 60 s.
 QUARANTINE_INTERVALS: Final = 60
-#: The number of bad signatures after which the rest of a message is no longer verified. Each check costs 0.1 ms, and
-#: only a malicious peer sends them.
-FORGERIES_PER_MESSAGE_MAX: Final = 16
-#: The number of intervals for which an outdated state is neither requested nor verified again.
-OUTDATED_RETRY_INTERVALS: Final = 600
 #: The number of intervals for which a member must reply to every probe before it is readmitted after its first, second,
 #: third and any later conviction. Each change of its liveness moves keys and roles, so a flapping member must wait.
 PROBATION_INTERVALS: Final = (0, 8, 32, 120)
@@ -125,7 +115,6 @@ class ClusterState:
         now: Now,
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
-        signatures: Signatures | None = None,
         uses_monitors: bool = False,
     ) -> None:
         """Create a view that contains only the local endpoint.
@@ -143,7 +132,6 @@ class ClusterState:
         self.endpoint, self.cluster_name = endpoint, cluster_name
         self._forget_seconds = forget_seconds
         self._networks = Networks() if networks is None else networks
-        self.signatures = signatures
         self.local_slot = self.table.add(endpoint)
         self.table.is_confirmed[self.local_slot] = True
         self.quarantine = Quarantine()
@@ -153,10 +141,6 @@ class ClusterState:
         self._wall_offset = now.wall - now.monotonic
         self.rejected: Counter[str] = Counter()
         """The number of ignored message entries, by reason. The engine reads and resets these counts."""
-        self.last_forgery = ""
-        """The endpoint and verification error of the last entry that was rejected as forged."""
-        self.outdated: dict[str, tuple[int, int, float]] = {}
-        """The generation and version of each endpoint's last outdated state, and the monotonic time to retry it."""
         self._host_ids: dict[str, str] = {}
         """The endpoint that owns each host id."""
         self._restored_endpoints: dict[str, list[str]] = {}
@@ -229,35 +213,15 @@ class ClusterState:
             states[key] = VersionedValue(version, text or "", text is None, expiry_ms)
         table.advance_states_version(slot, version)
         self._change_states(slot, states, old)
-        self._sign_local_state()
         # Deleted keys must not use up the limits, so the oldest tombstones give way.
         while not is_within_state_limits(table.states[slot]) and (
             versions := [value.version for value in table.states[slot].values() if value.deleted]
         ):
             self.purge_tombstones(min(versions))
-            self._sign_local_state()
         self._apply_replacements()
 
-    def _sign_local_state(self) -> None:
-        if self.signatures is not None:
-            full_state = self.signatures.sign(self.table.build_state(self.local_slot, 0))
-            self.table.set_states(self.local_slot, dict(full_state.values), self.now.wall_ms)
-
-    def has_new_certificate(self) -> bool:
-        """Return True if the local certificate differs from the published one."""
-        published_certificate = self.table.states[self.local_slot].get(ApplicationState.CERTIFICATE)
-        return (
-            published_certificate is not None
-            and self.signatures is not None
-            and published_certificate.value != self.signatures.certificate
-        )
-
-    def purge_tombstones(self, up_to_version: int) -> bool:
-        """Purge local tombstones up to ``up_to_version``. Peers behind that version will receive the full state.
-
-        Returns:
-            True if any were purged. A signature covers tombstones, so a signed state must then be published again.
-        """
+    def purge_tombstones(self, up_to_version: int) -> None:
+        """Purge local tombstones up to ``up_to_version``. Peers behind that version will receive the full state."""
         table, slot = self.table, self.local_slot
         states = table.states[slot]
         purged_keys = {key for key, value in states.items() if value.deleted and value.version <= up_to_version}
@@ -265,7 +229,6 @@ class ClusterState:
             table.gc_version[slot] = max(states[key].version for key in purged_keys)
             remaining_states = {key: value for key, value in states.items() if key not in purged_keys}
             self._change_states(slot, remaining_states, self._get_notified_view(slot))
-        return bool(purged_keys)
 
     def claim_host_id(self) -> None:
         """Register this node as the owner of its host id."""
@@ -284,14 +247,11 @@ class ClusterState:
 
     # -- updates from peers ------------------------------------------------------------------------------------------
 
-    def apply(
-        self, states: Iterable[EndpointState], sender: str, *, solicited: bool = True, is_saved: bool = False
-    ) -> int:
+    def apply(self, states: Iterable[EndpointState], sender: str, *, solicited: bool = True) -> int:
         """Merge endpoint states that were received from ``sender``.
 
         ``solicited`` is True if this node requested the states. Unsolicited messages may only add a limited number of
-        unconfirmed endpoints, so that they cannot fill the table. ``is_saved`` is True for states from the local disk,
-        which may be outdated.
+        unconfirmed endpoints, so that they cannot fill the table.
 
         Older generations are applied first and joining nodes last, so that listeners learn of the current owners of
         data before the nodes that take over from them (CASSANDRA-17676, CASSANDRA-18292).
@@ -313,9 +273,7 @@ class ClusterState:
             )
         accepts_verdicts = solicited or self.is_live_member(sender)
         return sum(
-            self._apply_one(
-                state if accepts_verdicts or not state.verdict else replace(state, verdict=0), sender, is_saved=is_saved
-            )
+            self._apply_one(state if accepts_verdicts or not state.verdict else replace(state, verdict=0), sender)
             for state in sorted(states, key=_apply_sort_key)
         )
 
@@ -341,17 +299,11 @@ class ClusterState:
         is_accepted = is_newer & ~is_local & is_plausible
         self._record_heartbeats(slots[is_accepted], heartbeats[is_accepted], self.table.find_slot(sender))
 
-    def _apply_one(self, state: EndpointState, sender: str, *, is_saved: bool) -> bool:
+    def _apply_one(self, state: EndpointState, sender: str) -> bool:
         reason = self._find_rejection_reason(state) or self._screen_overdue_state(state, sender)
         if reason is not None:
             self.rejected[reason] += 1
             return False
-        if self.signatures is not None:
-            if self.is_known(state):
-                # Nothing is verified, so only the heartbeat and the verdict may be used.
-                state = replace(state, values=(), gc_version=0, reset=False)
-            elif not self._is_authentic(state, self.signatures, is_saved=is_saved):
-                return False
         table, has_changed = self.table, True
         slot, sender_slot = table.find_slot(state.endpoint), table.find_slot(sender)
         if state.endpoint == self.endpoint:
@@ -423,54 +375,6 @@ class ClusterState:
         return state.generation < generation or (
             state.generation == generation and version > 0 and state.latest_version <= version
         )
-
-    def _is_authentic(self, state: EndpointState, signatures: Signatures, *, is_saved: bool) -> bool:
-        """Return True if the state that results from merging ``state`` has a valid signature of an entitled signer."""
-        table, slot = self.table, self.table.find_slot(state.endpoint)
-        values: dict[str, VersionedValue] = {}
-        known_version = 0
-        if slot is not None and state.generation == table.generation.item(slot):
-            values, known_version = table.states[slot], table.states_version.item(slot)
-        if state.from_version > known_version:
-            return False  # This delta overtook earlier ones. The next digest exchange fetches them all.
-        if state.latest_version > state.states_version:
-            return False  # The merge skips some of these values, so they would be used without being verified.
-        if self.rejected["forged"] >= FORGERIES_PER_MESSAGE_MAX:
-            self.rejected["forged"] += 1
-            return False
-        historical = is_saved or self._is_first_state_of_startup_peer(slot, state)
-        if not historical and self.is_outdated(state.endpoint, state.generation, state.states_version):
-            self.rejected["outdated"] += 1
-            return False
-        full_state, incumbent = merge_delta(values, known_version, state), self._find_incumbent(slot)
-        if not signatures.find_error(full_state, incumbent, historical=historical):
-            return True
-        if error := signatures.find_error(full_state, historical=True):
-            self.last_forgery = f"{state.endpoint}: {error}"
-            self.rejected["forged"] += 1
-            return False
-        # The signature is genuine, so the sender may have accepted the state in good faith.
-        self.rejected["outdated" if incumbent is None else "member_not_down"] += 1
-        if incumbent is None and (state.endpoint in self.outdated or len(self.outdated) < ENDPOINTS_MAX):
-            retry_seconds = OUTDATED_RETRY_INTERVALS * table.interval_ms.item(self.local_slot) / 1000
-            self.outdated[state.endpoint] = state.generation, state.states_version, self.now.monotonic + retry_seconds
-        return False
-
-    def _is_first_state_of_startup_peer(self, slot: int | None, state: EndpointState) -> bool:
-        """Return True if ``state`` describes a member that is only known from the disk or from the shadow round."""
-        if slot is None or self.table.generation[slot]:
-            return False
-        return self.get_host_id(slot) == state.get(ApplicationState.HOST_ID)
-
-    def _find_incumbent(self, slot: int | None) -> Incumbent | None:
-        """Return the peer in ``slot`` unless it is down. The local node must see all claims in order to refute them."""
-        if slot is None or slot == self.local_slot or self.table.liveness[slot] == LivenessCode.DOWN:
-            return None
-        return Incumbent(self.get_host_id(slot) or "", self.table.generation.item(slot))
-
-    def is_outdated(self, endpoint: str, generation: int, states_version: int) -> bool:
-        """Return True if exactly this state was recently rejected because its signer is revoked or has expired."""
-        return self.outdated.get(endpoint, ())[:2] == (generation, states_version)
 
     def is_allowed(self, endpoint: str) -> bool:
         """Return True if ``endpoint`` is already known or belongs to an allowed network."""
@@ -593,13 +497,6 @@ class ClusterState:
         """Return the host id of a slot, or None if the endpoint has not published one."""
         value = self.table.states[slot].get(ApplicationState.HOST_ID)
         return None if value is None or value.deleted else value.value
-
-    def find_holder_id(self, endpoint: str, generation: int) -> str | None:
-        """Return the host id that may use ``endpoint`` in ``generation``, or None if a new node may have taken it."""
-        table, slot = self.table, self.table.find_slot(endpoint)
-        if slot is None or (table.liveness[slot] == LivenessCode.DOWN and generation > table.generation.item(slot)):
-            return None
-        return self.get_host_id(slot)
 
     def find_endpoint(self, host_id: str) -> str | None:
         """Return the endpoint that owns ``host_id``, or None if there is none."""
@@ -732,8 +629,6 @@ class ClusterState:
         for slot in has_crossed_expiry.nonzero()[0].tolist():
             self._change_states(slot, table.states[slot], self._get_notified_view(slot))
         self.quarantine.drop_expired(now.monotonic)
-        if self.outdated:
-            self.outdated = {endpoint: entry for endpoint, entry in self.outdated.items() if entry[2] > now.monotonic}
         self.saved_peers.drop_expired(now.wall)
 
     def _forget_silent_endpoints(self) -> None:

@@ -18,7 +18,6 @@ from gossiper.core.application_states import (
     GONE_STATUSES,
     GUEST_STATUSES,
     HEARTBEATS,
-    PROOF_KEYS,
     STOPPED_STATUSES,
     ApplicationState,
     parse_expiry_ms,
@@ -98,7 +97,7 @@ class EndpointTable:
         self.uses_heartbeats = _new_column(np.bool_, default=False)
         """Whether the endpoint detects failures from gossiped heartbeats, and is therefore nobody's monitor."""
         self.has_hidden_values = _new_column(np.bool_, default=False)
-        """Whether any value is deleted, expiring or internal, in which case views must filter the values."""
+        """Whether any value is deleted or expiring, in which case views must filter the values."""
         self.expire_ms = _new_column(np.int64, NO_EXPIRY)
         """The wall-clock time at which an endpoint that left or was removed is forgotten."""
         self.value_expiry_ms = _new_column(np.int64, NO_EXPIRY)
@@ -358,7 +357,7 @@ class EndpointTable:
             self.membership_version += expire_ms != self.expire_ms[slot]
             self.expire_ms[slot] = expire_ms
         hidden_values = [value for value in states.values() if value.deleted or value.expires_at_ms]
-        self.has_hidden_values[slot] = bool(hidden_values) or ApplicationState.SIGNATURE in states
+        self.has_hidden_values[slot] = bool(hidden_values)
         expiries = (value.expires_at_ms for value in hidden_values if value.expires_at_ms > wall_ms)
         self.value_expiry_ms[slot] = min(expiries, default=NO_EXPIRY)
         past_expiries = (value.expires_at_ms for value in hidden_values if value.expires_at_ms <= wall_ms)
@@ -368,11 +367,7 @@ class EndpointTable:
         """Return an immutable snapshot of a slot, omitting values that are deleted or expired as of ``wall_ms``."""
         states = self.states[slot]
         if self.has_hidden_values[slot]:
-            states = {
-                key: v
-                for key, v in states.items()
-                if not (v.deleted or 0 < v.expires_at_ms <= wall_ms or key in PROOF_KEYS)
-            }
+            states = {key: v for key, v in states.items() if not (v.deleted or 0 < v.expires_at_ms <= wall_ms)}
         return EndpointView(
             endpoint=self.get_endpoint(slot),
             generation=int(self.generation[slot]),

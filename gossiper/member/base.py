@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
@@ -17,7 +17,6 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
-from gossiper.core.identity.removal import RemovalTarget, find_target_by_endpoint, find_target_by_host_id
 from gossiper.core.leadership import TERM_STEP_MAX
 from gossiper.core.owners import Owner
 from gossiper.errors import NotRunningError
@@ -35,9 +34,6 @@ from gossiper.member.subscriptions import Subscription, Watch
 from gossiper.version import __version__
 
 T = TypeVar("T")
-
-#: A generous limit for a host id, which is normally a UUID.
-_HOST_ID_CHARS_MAX: Final = 255
 
 
 class GossiperBase:
@@ -408,58 +404,11 @@ class GossiperBase:
         arguments.check_type("reason", reason, str, "a string")
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
-    def find_removal_target(self, name: str) -> RemovalTarget:
-        """Look up what an operator's order must name in order to remove a member from a cluster with TLS.
-
-        Args:
-            name: A host id or a unique prefix for :meth:`remove`, or a ``host:port`` for :meth:`assassinate`.
-
-        Returns:
-            The full host id, the endpoint, the generation and the replaced nodes of the member.
-
-        Raises:
-            LifecycleError: No node has this host id.
-            ValueError: ``name`` is empty, is an invalid endpoint, or matches several host ids.
-            NotRunningError: The gossiper has not been started.
-        """
-        if not arguments.check_text("name", name):
-            raise ValueError("name must not be empty")
-        if ":" in name:
-            endpoint = arguments.check_endpoint("name", name)
-            return self._read(lambda engine: find_target_by_endpoint(engine.state, endpoint))
-        if len(name) > _HOST_ID_CHARS_MAX:
-            raise ValueError(f"name must be a host id or host:port, got {len(name)} characters")
-        return self._read(lambda engine: find_target_by_host_id(engine.state, engine.state.expand_host_id(name)))
-
-    def get_removal_order(self, endpoint: str) -> str:
-        """Look up the operator's order with which a member was removed, in order to forward it.
-
-        Args:
-            endpoint: The ``host:port`` of the member.
-
-        Returns:
-            The signed order, or an empty string if the member was not removed with one.
-
-        Raises:
-            ValueError: ``endpoint`` is invalid.
-            NotRunningError: The gossiper has not been started.
-        """
-        endpoint = arguments.check_endpoint("endpoint", endpoint)
-
-        def read(engine: GossipEngine) -> str:
-            slot = engine.state.table.find_slot(endpoint)
-            order = None if slot is None else engine.state.table.states[slot].get(ApplicationState.ORDER)
-            return "" if order is None else order.value
-
-        return self._read(read)
-
-    def remove(self, host_id: str, *, order: str = "") -> str:
+    def remove(self, host_id: str) -> str:
         """Permanently remove a dead node from the cluster.
 
         Args:
             host_id: The host id of the dead node, or a unique prefix of it.
-            order: An authorization for this removal, signed by an operator, as ``nodetool removenode`` creates it.
-                Required with TLS. It must name what :meth:`find_removal_target` returns.
 
         Returns:
             The full host id of the removed node.
@@ -469,30 +418,29 @@ class GossiperBase:
             ValueError: The prefix is empty or matches several host ids.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        host_id, order = arguments.check_text("host_id", host_id), arguments.check_text("order", order)
+        host_id = arguments.check_text("host_id", host_id)
         if not host_id:
             raise ValueError("host_id must not be empty")
         full_id = self._read(lambda engine: engine.state.expand_host_id(host_id))
-        self._loop.call(self._runner.execute, RemoveRequested(full_id, order))
+        self._loop.call(self._runner.execute, RemoveRequested(full_id))
         return full_id
 
-    def assassinate(self, endpoint: str, *, force: bool = False, order: str = "") -> None:
+    def assassinate(self, endpoint: str, *, force: bool = False) -> None:
         """Permanently remove an endpoint from the cluster without contacting it. This method does not block.
 
         Args:
             endpoint: The ``host:port`` to remove.
             force: Remove the endpoint even if it is still sending heartbeats.
-            order: An authorization signed by an operator, as for :meth:`remove`. Required with TLS.
 
         Raises:
-            LifecycleError: The endpoint is this node, has already left or been removed, or is still sending heartbeats
-                and ``force`` is False.
+            LifecycleError: The endpoint is unknown, is this node, has already left or been removed, or is still sending
+                heartbeats and ``force`` is False.
             ValueError: ``endpoint`` is not a valid ``host:port``.
             NotRunningError: The gossiper has not been started or is stopping.
         """
-        endpoint, order = arguments.check_endpoint("endpoint", endpoint), arguments.check_text("order", order)
+        endpoint = arguments.check_endpoint("endpoint", endpoint)
         arguments.check_flag("force", force)
-        self._loop.call(self._runner.execute, AssassinateRequested(endpoint, force, order))
+        self._loop.call(self._runner.execute, AssassinateRequested(endpoint, force))
 
     # -- failure detection -------------------------------------------------------------------------------------------
 
@@ -510,6 +458,6 @@ class GossiperBase:
 
 
 def find_certificate_error(config: GossipConfig) -> str:
-    """Return why peers reject the node's certificate, which is expiry or revocation, or an empty string."""
+    """Return why peers reject the node's certificate, such as its expiry, or an empty string."""
     tls = config.credentials()
     return "" if tls is None else tls.rejection_reason

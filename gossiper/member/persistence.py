@@ -1,4 +1,4 @@
-"""The persistent state of a member: its identity, its known peers and the revoked certificates.
+"""The persistent state of a member: its identity and its known peers.
 
 ``gossip.identity`` is a text file that holds the host id and the latest generation. A generation is written to disk
 before it is sent to any peer, so no generation is ever reused, even if the clock goes backward. A corrupt file prevents
@@ -13,9 +13,6 @@ startup, because a guessed generation might have been used before. The format is
 each other after a full cluster restart while no seed is up (CASSANDRA-13851), keeps a dead member replaceable
 (CASSANDRA-16213), and ensures that a removed member is still rejected. A corrupt file is ignored, because gossip
 restores its contents.
-
-``gossip.revocations`` holds one signed revocation list per line, followed by a checksum. A corrupt file prevents
-startup, because the node would otherwise serve revoked certificates.
 
 All file operations block, so callers run them in worker threads. Only one process at a time can own a data directory.
 """
@@ -60,7 +57,6 @@ logger = get_logger(__name__)
 
 IDENTITY_FILE_NAME: Final = "gossip.identity"
 PEERS_FILE_NAME: Final = "gossip.peers"
-REVOCATIONS_FILE_NAME: Final = "gossip.revocations"
 LOCK_NAME: Final = "gossip.lock"
 _IDENTITY_HEADER: Final = "gossiper-identity 1"
 #: The application states needed to reject a member that has permanently left the cluster.
@@ -183,39 +179,6 @@ class MemberFiles:
         with self._mutex:
             self._ensure_locked(self.directory)
             _write_with_checksum(self.directory / PEERS_FILE_NAME, message)
-
-    def load_revocations(self) -> list[str]:
-        """Return the saved revocation lists. This needs no lock, because the file is replaced atomically.
-
-        Raises:
-            LocalStateError: The file is corrupt or cannot be read.
-        """
-        if self.directory is None:
-            return []
-        path = self.directory / REVOCATIONS_FILE_NAME
-        with _translate_os_errors("cannot read", path):
-            try:
-                return _strip_checksum(read_file(path)).decode("ascii").splitlines()
-            except FileNotFoundError:
-                return []
-            except ValueError as error:
-                raise LocalStateError(
-                    f"{path} is corrupt ({error}); copy it from another node, or delete it and start this node while "
-                    "another one is running"
-                ) from None
-
-    def store_revocations(self, texts: Iterable[str]) -> None:
-        """Atomically replace the saved revocation lists.
-
-        Raises:
-            LocalStateError: The file cannot be written.
-        """
-        if self.directory is None:
-            return
-        with self._mutex:
-            self._ensure_locked(self.directory)
-            body = "".join(f"{text}\n" for text in texts).encode()
-            _write_with_checksum(self.directory / REVOCATIONS_FILE_NAME, body)
 
     def close(self) -> None:
         """Wait for any operation in progress, then unlock the directory.
@@ -402,9 +365,9 @@ def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointStat
     """Load the departed members from ``states`` into ``engine``, so that it rejects them until their entries expire."""
     local_endpoint = engine.config.endpoint
     departed_states = [state for state in states if _has_departed(state) and state.endpoint != local_endpoint]
-    engine.state.apply(departed_states, local_endpoint, is_saved=True)
+    engine.state.apply(departed_states, local_endpoint)
     engine.state.drain_events()
-    engine.state.rejected.clear()  # these states were saved before TLS was enabled
+    engine.state.rejected.clear()  # an entry that expired on disk is not invalid input from a peer
 
 
 def _has_departed(state: EndpointState) -> bool:
@@ -413,8 +376,6 @@ def _has_departed(state: EndpointState) -> bool:
 
 def _trim_departed_state(state: EndpointState) -> EndpointState:
     state = replace(state, verdict=0)  # a verdict describes the present, so it would be stale after a restart
-    if state.get(ApplicationState.SIGNATURE) is not None:
-        return state  # the signature can only be verified against the full state
     return replace(state, values=tuple((key, value) for key, value in state.values if key in _DEPARTED_MEMBER_KEYS))
 
 

@@ -40,7 +40,6 @@ from gossiper.core.effects import (
     Published,
     ReplyReceived,
     RequestReceived,
-    RevocationsChanged,
     RoundDue,
     SeedsChanged,
     Send,
@@ -88,7 +87,6 @@ from peerkit.tls.migration import warn_while_tls_is_optional
 if TYPE_CHECKING:
     import grpc.aio
 
-    from gossiper.member.revocations import Revocations
 
 logger = get_logger(__name__)
 
@@ -134,13 +132,11 @@ class ProtocolRunner:
                 services=services,
                 tls=config.credentials(),
                 get_aliases=lambda endpoint: self.seeds.get_names(endpoint),  # noqa: PLW0108 - seeds is assigned below
-                get_revocations=lambda: [] if self.revocations is None else self.revocations.get_texts(),
             )
         self.transport = transport
         self.access = EngineAccess()
         self.files = MemberFiles(config.data_dir)
         self._rng = random.Random(config.random_seed)  # noqa: S311 - used for peer selection, not for security
-        self.revocations: Revocations | None = self._create_revocations()
         self.seeds = Seeds(
             config.seeds,
             rng=self._rng,
@@ -181,16 +177,6 @@ class ProtocolRunner:
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
         """The Unix time of the last save of the peers, rounded to the hour, or 0 if they need to be saved again."""
-
-    def _create_revocations(self) -> Revocations | None:
-        """Return the node's revocation lists, or None without TLS."""
-        tls = self.config.credentials()
-        if tls is None:
-            return None
-        from gossiper.member.revocations import Revocations  # noqa: PLC0415 - requires an optional dependency
-
-        fetch = getattr(self.transport, "fetch_revocations", None)  # The in-memory transport has no certificates.
-        return Revocations(self.config, tls, files=self.files, fetch=fetch, rng=self._rng)
 
     @property
     def startup_result(self) -> StartupResult:
@@ -300,7 +286,6 @@ class ProtocolRunner:
             seeds=self.seeds,
             clock=self.clock,
             rng=self._rng,
-            revocations=self.revocations,
         )
         startup_result = await self._startup.run(self._handle_request)
         self.started_at = self.clock()
@@ -327,8 +312,6 @@ class ProtocolRunner:
             ]
             if self.config.data_dir is not None:
                 timers.append(tasks.create_task(self._store_peers_periodically(), name="gossip peers"))
-            if self.revocations is not None:
-                timers.append(tasks.create_task(self._run_revocations(self.revocations), name="gossip revocations"))
             if self.config.is_tls_optional:
                 warnings = warn_while_tls_is_optional("join the cluster and speak for its members")
                 timers.append(tasks.create_task(warnings, name="gossip TLS warning"))
@@ -406,13 +389,6 @@ class ProtocolRunner:
                         HealthChangeRequested(serving=False, reason=stall_reason) if stall_reason else self._health
                     )
                     self._stall_reason = stall_reason
-
-    async def _run_revocations(self, revocations: Revocations) -> None:
-        state = self.engine.state
-        await revocations.run(
-            lambda: map(state.get_view, state.live_slots().tolist()),
-            lambda summary: self.execute(RevocationsChanged(summary)),
-        )
 
     async def _store_peers_periodically(self) -> None:
         while True:
@@ -588,8 +564,6 @@ class ProtocolRunner:
 
     def _notify(self, event: Event) -> None:
         log_event(event)
-        if self.revocations is not None:
-            self.revocations.handle_event(event)
         if affects_saved_peers(event):
             self._peers_stored_at = 0
 
@@ -706,8 +680,6 @@ class ProtocolRunner:
         except TransportError as error:
             if not error.retriable:
                 self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")
-                if self.revocations is not None:
-                    self.revocations.handle_refusal(peer)
             event = SendFailed(peer, request, error.reason)
         except Exception:
             # A bug in the transport should affect only this message, not membership.

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -22,7 +22,7 @@ from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, Applicati
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
-from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request, Signatures
+from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request
 from gossiper.core.participation import ALONE_INTERVALS, LOCAL_ALONE_INTERVALS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import JoinError, LocalStateError, PeerProtocolError, TransportError
@@ -35,7 +35,6 @@ from gossiper.version import __version__
 from peerkit.logs import get_logger
 
 if TYPE_CHECKING:
-    from gossiper.member.revocations import Revocations
     from peerkit.tls.credentials import Tls
 
 logger = get_logger(__name__)
@@ -74,7 +73,6 @@ class Startup:
         seeds: Seeds,
         clock: Callable[[], Now],
         rng: Random,
-        revocations: Revocations | None,
     ) -> None:
         self._config = config
         self._files = files
@@ -82,9 +80,6 @@ class Startup:
         self._seeds = seeds
         self._clock = clock
         self._rng = rng
-        self._revocations = revocations
-        self._responsive_peers: dict[str, bool] = {}
-        """Whether each peer that has responded in the shadow round rejected the request."""
         self.contacted_peers: dict[str, None] = {}
         """The endpoints that the shadow round has called, and to which connections may be open."""
         self._shadow: ShadowRound | None = None
@@ -104,14 +99,11 @@ class Startup:
             JoinError: The cluster rejected this node, or no member replied in time.
         """
         identity = await asyncio.to_thread(self._files.load)
-        if self._revocations is not None:
-            await self._revocations.load()
         if self._config.host_id is not None:
             identity = replace(identity, host_id=str(uuid.UUID(self._config.host_id)))
         tls = self._config.credentials()
-        signatures = None if tls is None else _load_signatures(tls, self._clock)
         if tls is not None:
-            identity = _apply_certificate(identity, tls, self._config)
+            _check_certificate(tls, self._config)
         saved_states = await asyncio.to_thread(self._files.load_peers)
         endpoint = self._get_advertised_endpoint(await self._transport.start(handler))
         if tls is not None and not tls.identity.covers_host(parse_endpoint(endpoint)[0]):
@@ -121,14 +113,9 @@ class Startup:
             )
         saved_peers = tuple(peer for peer in decode_saved_peers(saved_states) if peer.endpoint != endpoint)
         known_peers = {peer.endpoint: peer.host_id for peer in saved_peers}
-        shadow = self._create_shadow_round(identity, endpoint, known_peers, signatures)
+        shadow = self._create_shadow_round(identity, endpoint, known_peers)
         self._shadow = shadow
-        try:
-            verdict = await self._run_shadow_round(shadow)
-        except JoinError:
-            await self._fetch_revocations()  # This reports the cause if the node's certificate has been revoked.
-            raise
-        await self._fetch_revocations(shadow.list_published_values(ApplicationState.REVOCATIONS))
+        verdict = await self._run_shadow_round(shadow)
         now = self._clock()
         generation = _choose_generation(identity, verdict, now, self._files)
         await asyncio.to_thread(self._files.store_generation, generation, identity.host_id)
@@ -139,7 +126,6 @@ class Startup:
                 known_peers={**shadow.config.known_peers, **verdict.peers},
                 reported_peers=verdict.running_peers,
                 saved_peers=saved_peers,
-                signatures=signatures,
                 found_members=not verdict.is_alone,
                 search_intervals=_choose_search_intervals(self._config, shadow.config),
             ),
@@ -171,20 +157,13 @@ class Startup:
             raise PeerProtocolError("not_running", "this node is starting")
         return reply
 
-    async def _fetch_revocations(self, published_states: Iterable[str] = ()) -> None:
-        if self._revocations is not None:
-            peers = self._responsive_peers
-            await self._revocations.fetch_at_startup(sorted(peers, key=peers.__getitem__), published_states)
-
     def _get_advertised_endpoint(self, bound_endpoint: str) -> str:
         if self._config.advertise is None:
             return bound_endpoint
         host, port = parse_endpoint(self._config.advertise)
         return format_endpoint(host, port or parse_endpoint(bound_endpoint)[1])
 
-    def _create_shadow_round(
-        self, identity: HostIdentity, endpoint: str, peers: Mapping[str, str], signatures: Signatures | None
-    ) -> ShadowRound:
+    def _create_shadow_round(self, identity: HostIdentity, endpoint: str, peers: Mapping[str, str]) -> ShadowRound:
         config = ShadowConfig(
             cluster_name=self._config.cluster_name,
             endpoint=endpoint,
@@ -197,7 +176,6 @@ class Startup:
             restarted=identity.generation is not None,
             rejoin=self._config.rejoin,
             timeout_seconds=self._config.join_timeout_seconds,
-            signatures=signatures,
         )
         return ShadowRound(config, self._clock())
 
@@ -267,8 +245,6 @@ class Startup:
                 _exclude_alias(shadow, peer)
                 return
         except TransportError as error:
-            if not error.retriable:
-                self._responsive_peers[peer] = True
             shadow.handle_failure(peer, error)
             if error.reason == "deadline" and not shadow.has_reply:
                 await self._transport.disconnect(peer)  # a host name may resolve to another address by now
@@ -278,7 +254,6 @@ class Startup:
             shadow.handle_failure(peer, TransportError(repr(error), reason="internal_error"))
         else:
             if isinstance(reply, GossipDigestAck) and reply.sender.endpoint != local_endpoint:
-                self._responsive_peers[peer] = False
                 shadow.handle_ack(peer, reply, self._clock())
             else:
                 message = f"another starting node also advertises {local_endpoint}"
@@ -322,43 +297,14 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
     )
 
 
-def _apply_certificate(identity: HostIdentity, tls: Tls, config: GossipConfig) -> HostIdentity:
-    """Return a copy of ``identity`` with a host id that the node's certificate may use.
-
-    Raises:
-        LocalStateError: The certificate was issued for another cluster, role or host id.
-    """
+def _check_certificate(tls: Tls, config: GossipConfig) -> None:
+    """Raise ``LocalStateError`` if the certificate was issued for another cluster or role."""
     owner = tls.identity
     if (owner.cluster, owner.role) != (config.cluster_name, "node"):
         raise LocalStateError(
             f"expected a node certificate for cluster {config.cluster_name!r} in {tls.directory}, got one for {owner}; "
             "issue one with `gossiper tls node`"
         )
-    if config.host_id is None and identity.generation is None:
-        return replace(identity, host_id=owner.make_host_id(identity.host_id))
-    if not owner.can_use_host_id(identity.host_id):
-        raise LocalStateError(
-            f"this node has host id {identity.host_id}, which the certificate of {owner} in {tls.directory} may not "
-            f"use; issue one with `gossiper tls node ADDRESS --host-id {identity.host_id}`"
-        )
-    return identity
-
-
-def _load_signatures(tls: Tls, clock: Callable[[], Now]) -> Signatures:
-    """Return an object that signs and verifies endpoint states with the node's TLS credentials.
-
-    Raises:
-        LocalStateError: Peers would reject this node's signatures, or a required package is not installed.
-    """
-    try:
-        from gossiper.wire.signatures import StateSignatures  # noqa: PLC0415 - requires an optional dependency
-        from peerkit.tls.signatures import SignatureError  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        raise LocalStateError(str(error)) from None
-    try:
-        return StateSignatures(tls, lambda: clock().wall)
-    except SignatureError as error:
-        raise LocalStateError(f"peers would reject signatures from the key in {tls.directory}: {error}") from None
 
 
 # -- generations -------------------------------------------------------------------------------------------------------

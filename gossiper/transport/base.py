@@ -10,20 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
 from gossiper import limits
-from gossiper.core.endpoints import parse_endpoint
 from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import NotRunningError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.wire import codec
 from peerkit.logs import LogLimiter, get_logger
-
-if TYPE_CHECKING:  # The in-memory transport must not import gRPC.
-    from peerkit.tls.identity import Identity
 
 logger = get_logger(__name__)
 
@@ -188,9 +183,7 @@ class MessageCoder:
         self._metrics.count_message(codec.KINDS[type(reply)], codec.get_form_label(reply), "received", len(reply_data))
         return reply
 
-    def handle_request(
-        self, handler: Handler, kind: str, data: bytes, peer: str, caller: Identity | None = None
-    ) -> bytes:
+    def handle_request(self, handler: Handler, kind: str, data: bytes, peer: str) -> bytes:
         """Decode a request, pass it to ``handler``, and encode the reply.
 
         Args:
@@ -198,7 +191,6 @@ class MessageCoder:
             kind: The kind of request, such as ``syn``.
             data: The serialized request.
             peer: A description of the sender, for log messages.
-            caller: The identity in the sender's certificate, or None without TLS.
 
         Returns:
             The serialized reply.
@@ -207,22 +199,14 @@ class MessageCoder:
             PeerProtocolError: If the request is rejected. The transport sends the reason to the peer.
             TransportError: If the reply is too large or the handler failed.
         """
-        return self._handle(handler, kind, data, peer, caller)[1]
+        return self._handle(handler, kind, data, peer)[1]
 
-    def open_stream(  # noqa: PLR0917 - the arguments of handle_request, and the stream
-        self,
-        handler: Handler,
-        kind: str,
-        data: bytes,
-        peer: str,
-        stream: HeartbeatStream,
-        caller: Identity | None = None,
-    ) -> None:
+    def open_stream(self, handler: Handler, kind: str, data: bytes, peer: str, stream: HeartbeatStream) -> None:
         """Handle a ``WatchRequest`` as :meth:`handle_request` does, and write the first heartbeat to ``stream``.
 
         At the limit, the oldest stream is aborted. Rejecting the new one would let any peer lock out the monitor.
         """
-        request, first_data = self._handle(handler, kind, data, peer, caller)
+        request, first_data = self._handle(handler, kind, data, peer)
         self._streams = {served: count for served, count in self._streams.items() if served.is_open}
         if len(self._streams) >= limits.WATCHERS_MAX:
             oldest_stream = next(iter(self._streams))
@@ -245,12 +229,10 @@ class MessageCoder:
         while self._streams:
             self._streams.popitem()[0].abort()
 
-    def _handle(
-        self, handler: Handler, kind: str, data: bytes, peer: str, caller: Identity | None
-    ) -> tuple[Request, bytes]:
+    def _handle(self, handler: Handler, kind: str, data: bytes, peer: str) -> tuple[Request, bytes]:
         try:
             request = self._decode(kind, data)
-            reply = handler(request if caller is None else _authenticate_sender(request, caller))
+            reply = handler(request)
         except PeerProtocolError as error:
             self.record_rejection(kind, peer, error)
             raise
@@ -290,22 +272,6 @@ class MessageCoder:
     def _log(self, level: int, kind: str, peer: str, reason: str, detail: str) -> None:
         message = "message rejected peer=%s kind=%s reason=%s detail=%s"
         self._log_limiter.log(logger, level, (peer, reason), message, peer, kind, reason, detail)
-
-
-def _authenticate_sender(request: Request, caller: Identity) -> Request:
-    """Return ``request`` with the identity from the sender's certificate.
-
-    Raises:
-        PeerProtocolError: If the certificate is not valid for the endpoint that the sender claims.
-    """
-    sender = request.sender
-    if not caller.covers_host(parse_endpoint(sender.endpoint)[0]):
-        raise PeerProtocolError(
-            "wrong_sender",
-            f"the certificate of node {caller.name} is valid for {', '.join(caller.hosts) or 'no host'}, "
-            f"not for {sender.endpoint}",
-        )
-    return replace(request, sender=replace(sender, identity=caller))
 
 
 def _get_loop_time() -> float:

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import grpc
 import grpc.aio
-from google.protobuf.message import DecodeError
 
 from gossiper import limits
 from gossiper.core.endpoints import expand_port_range
@@ -28,7 +27,7 @@ from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolErr
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
-from peerkit.rpc.admission import REVOCATION_METHOD, current_caller, get_peer_host
+from peerkit.rpc.admission import get_peer_host
 from peerkit.rpc.channels import (
     CONNECTION_AGE_OPTIONS,
     Channels,
@@ -39,9 +38,8 @@ from peerkit.rpc.channels import (
     new_server,
     stop_server,
 )
-from peerkit.rpc.safe_parse import parse
 from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import NODE, Identity
+from peerkit.tls.identity import NODE
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512
@@ -91,7 +89,6 @@ _STATUS_BY_REASON: Final = {
     "protocol_version": grpc.StatusCode.FAILED_PRECONDITION,
     "not_running": grpc.StatusCode.FAILED_PRECONDITION,
     "wrong_receiver": grpc.StatusCode.FAILED_PRECONDITION,
-    "wrong_sender": grpc.StatusCode.PERMISSION_DENIED,
     "too_large": grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
 #: The statuses that mean the peer rejected the message and would reject it again. Others allow a retry.
@@ -149,7 +146,6 @@ class GrpcTransport:
         metrics: The node's metrics.
         services: Functions that add the application's own services. Each receives the server before it starts.
         tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
-        get_revocations: A function that returns the signed revocation lists that peers may fetch.
         channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
         get_aliases: A function that returns the DNS names from which a seed's address was resolved. The certificate
             of the seed may be valid for one of them instead of the address.
@@ -162,7 +158,6 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
-        get_revocations: Callable[[], Sequence[str]] = tuple,
         channels_max: int = limits.CHANNELS_MAX,
         get_aliases: Callable[[str], Sequence[str]] = lambda _endpoint: (),
     ) -> None:
@@ -172,7 +167,6 @@ class GrpcTransport:
         self._services = tuple(services)
         self._tls = tls
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
-        self._get_revocations = get_revocations
         self._server: grpc.aio.Server | None = None
         self._channels = Channels(
             tls, _PeerChannel, channels_max=channels_max, get_aliases=get_aliases, **_CHANNEL_OPTIONS
@@ -197,7 +191,6 @@ class GrpcTransport:
         methods[_WATCH_METHOD] = self._make_watch_handler(handler)
         try:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE_NAME, methods),))
-            server.add_generic_rpc_handlers((self._make_revocation_service(),))
             for service in self._services:
                 service(server)
             bound_endpoint = await self._bind(server)
@@ -292,24 +285,6 @@ class GrpcTransport:
 
         await self._coder.watch(peer, request, on_heartbeat, transmit)
 
-    async def fetch_revocations(self, peer: str, timeout_seconds: float) -> list[str]:
-        """Return the signed revocation lists of ``peer``, without verifying them.
-
-        Raises:
-            TransportError: If the call fails or the reply is malformed.
-        """
-
-        def call(entry: _PeerChannel, seconds: float) -> Awaitable[bytes]:
-            method: _Call = entry.channel.unary_unary(REVOCATION_METHOD)
-            return method(b"", timeout=seconds)
-
-        data = await self._call(peer, call, timeout_seconds)
-        try:
-            response = parse(gossip_pb2.FetchRevocationsResponse, data)
-        except DecodeError:
-            raise TransportError(f"invalid revocations from {peer}", reason="malformed", retriable=False) from None
-        return response.signed_lists[: limits.REVOCATION_LISTS_MAX]
-
     def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write ``heartbeat`` to every stream that a peer has opened, without blocking."""
         if not self.cut_off:
@@ -348,9 +323,9 @@ class GrpcTransport:
         """Return the gRPC handler for one kind of request."""
 
         async def serve(data: bytes, context: _Context) -> bytes:
-            peer, caller = await self._accept_call(context)
+            peer = await self._accept_call(context)
             try:
-                reply_data = self._coder.handle_request(handler, kind, data, peer, caller)
+                reply_data = self._coder.handle_request(handler, kind, data, peer)
             except (PeerProtocolError, TransportError) as error:
                 await context.abort(*_get_status(error))
             compression = _choose_compression(reply_data)
@@ -363,23 +338,14 @@ class GrpcTransport:
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(serve)
         return method
 
-    def _make_revocation_service(self) -> grpc.GenericRpcHandler:
-        """Return the gRPC service from which peers fetch this node's revocation lists."""
-
-        async def serve(_data: bytes, _context: _Context) -> bytes:
-            return gossip_pb2.FetchRevocationsResponse(signed_lists=self._get_revocations()).SerializeToString()
-
-        _, service, method = REVOCATION_METHOD.split("/")
-        return grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(serve)})
-
     def _make_watch_handler(self, handler: Handler) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Return the gRPC handler for heartbeat streams."""
 
         async def serve(data: bytes, context: _Context) -> AsyncIterator[bytes]:
-            peer, caller = await self._accept_call(context)
+            peer = await self._accept_call(context)
             stream = _ServedStream()
             try:
-                self._coder.open_stream(handler, "watch", data, peer, stream, caller)
+                self._coder.open_stream(handler, "watch", data, peer, stream)
             except (PeerProtocolError, TransportError) as error:
                 await context.abort(*_get_status(error))
             try:
@@ -391,12 +357,11 @@ class GrpcTransport:
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_stream_rpc_method_handler(serve)
         return method
 
-    async def _accept_call(self, context: _Context) -> tuple[str, Identity | None]:
-        """Wait until no outage is being simulated, and return the caller's description and identity."""
+    async def _accept_call(self, context: _Context) -> str:
+        """Wait until no outage is being simulated, and return the caller's host."""
         while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
             await asyncio.sleep(_OUTAGE_POLL_SECONDS)
-        caller, host = current_caller.get(), get_peer_host(context.peer())
-        return host if caller is None else f"{host} ({caller.name})", caller
+        return get_peer_host(context.peer())
 
 
 def _call_unary(kind: str, data: bytes, entry: _PeerChannel, timeout_seconds: float) -> Awaitable[bytes]:

@@ -529,78 +529,24 @@ class EnableGossipResponse(_message.Message):
 Global___EnableGossipResponse: _TypeAlias = EnableGossipResponse  # noqa: Y015
 
 @_typing.final
-class FindRemovalTargetRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    """A host id or a unique prefix for Remove, or a host:port for Assassinate."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FindRemovalTargetRequest: _TypeAlias = FindRemovalTargetRequest  # noqa: Y015
-
-@_typing.final
-class FindRemovalTargetResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HOST_ID_FIELD_NUMBER: _builtins.int
-    ENDPOINT_FIELD_NUMBER: _builtins.int
-    GENERATION_FIELD_NUMBER: _builtins.int
-    REPLACES_FIELD_NUMBER: _builtins.int
-    host_id: _builtins.str
-    """The full host id. It is empty for an endpoint whose host id the node does not know."""
-    endpoint: _builtins.str
-    generation: _builtins.int
-    replaces: _builtins.str
-    """The member's REPLACES state, if it has one."""
-    def __init__(
-        self,
-        *,
-        host_id: _builtins.str = ...,
-        endpoint: _builtins.str = ...,
-        generation: _builtins.int = ...,
-        replaces: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "host_id", b"host_id", "replaces", b"replaces"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FindRemovalTargetResponse: _TypeAlias = FindRemovalTargetResponse  # noqa: Y015
-
-@_typing.final
 class RemoveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HOST_ID_FIELD_NUMBER: _builtins.int
-    ORDER_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     host_id: _builtins.str
     """The UUID that the node publishes as HOST_ID."""
-    order: _builtins.str
-    """Required with TLS: an order to remove what FindRemovalTarget returned. See peerkit/tls/orders.py."""
     force: _builtins.bool
     """Remove the node even if the application reports that this is unsafe. A node that is alive is never removed."""
     def __init__(
         self,
         *,
         host_id: _builtins.str = ...,
-        order: _builtins.str = ...,
         force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "host_id", b"host_id", "order", b"order"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "host_id", b"host_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -634,22 +580,18 @@ class AssassinateRequest(_message.Message):
 
     ENDPOINT_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
-    ORDER_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     force: _builtins.bool
     """Remove the endpoint even if it is still sending heartbeats."""
-    order: _builtins.str
-    """Required with TLS: an order to assassinate what FindRemovalTarget returned. See peerkit/tls/orders.py."""
     def __init__(
         self,
         *,
         endpoint: _builtins.str = ...,
         force: _builtins.bool = ...,
-        order: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "force", b"force", "order", b"order"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "force", b"force"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -674,146 +616,6 @@ class AssassinateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssassinateResponse: _TypeAlias = AssassinateResponse  # noqa: Y015
-
-@_typing.final
-class GetRevocationsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetRevocationsRequest: _TypeAlias = GetRevocationsRequest  # noqa: Y015
-
-@_typing.final
-class GetRevocationsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TLS_ENABLED_FIELD_NUMBER: _builtins.int
-    SIGNED_LISTS_FIELD_NUMBER: _builtins.int
-    DIGEST_FIELD_NUMBER: _builtins.int
-    MEMBERS_FIELD_NUMBER: _builtins.int
-    LOCAL_ENDPOINT_FIELD_NUMBER: _builtins.int
-    tls_enabled: _builtins.bool
-    """False if the node runs without TLS, in which case all other fields are empty."""
-    digest: _builtins.str
-    """The digest of the lists, or empty if there are none."""
-    local_endpoint: _builtins.str
-    @_builtins.property
-    def signed_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The lists in the order in which the node accepted them. See peerkit/tls/revocation.py."""
-
-    @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberCertificate]:
-        """All known members, including the responding node and those that have left."""
-
-    def __init__(
-        self,
-        *,
-        tls_enabled: _builtins.bool = ...,
-        signed_lists: _abc.Iterable[_builtins.str] | None = ...,
-        digest: _builtins.str = ...,
-        members: _abc.Iterable[Global___MemberCertificate] | None = ...,
-        local_endpoint: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "local_endpoint", b"local_endpoint", "members", b"members", "signed_lists", b"signed_lists", "tls_enabled", b"tls_enabled"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetRevocationsResponse: _TypeAlias = GetRevocationsResponse  # noqa: Y015
-
-@_typing.final
-class MemberCertificate(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ENDPOINT_FIELD_NUMBER: _builtins.int
-    HOST_ID_FIELD_NUMBER: _builtins.int
-    ALIVE_FIELD_NUMBER: _builtins.int
-    DEPARTED_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_FIELD_NUMBER: _builtins.int
-    URI_FIELD_NUMBER: _builtins.int
-    KEY_ID_FIELD_NUMBER: _builtins.int
-    DIGEST_FIELD_NUMBER: _builtins.int
-    STORAGE_FIELD_NUMBER: _builtins.int
-    TLS_OPTIONAL_FIELD_NUMBER: _builtins.int
-    endpoint: _builtins.str
-    host_id: _builtins.str
-    alive: _builtins.bool
-    departed: _builtins.bool
-    """True if the member has left or has been removed."""
-    certificate: _builtins.str
-    """The certificate in the form that accompanies signatures. It is empty if it is unknown, as are the next two fields."""
-    uri: _builtins.str
-    key_id: _builtins.str
-    digest: _builtins.str
-    """The digest of the member's revocation lists, or empty if it has none."""
-    storage: _builtins.str
-    """"saved", "unsaved" if the lists cannot be written, or "memory" if the member has no data directory."""
-    tls_optional: _builtins.bool
-    """True if the member also accepts plaintext, which no revocation affects."""
-    def __init__(
-        self,
-        *,
-        endpoint: _builtins.str = ...,
-        host_id: _builtins.str = ...,
-        alive: _builtins.bool = ...,
-        departed: _builtins.bool = ...,
-        certificate: _builtins.str = ...,
-        uri: _builtins.str = ...,
-        key_id: _builtins.str = ...,
-        digest: _builtins.str = ...,
-        storage: _builtins.str = ...,
-        tls_optional: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "certificate", b"certificate", "departed", b"departed", "digest", b"digest", "endpoint", b"endpoint", "host_id", b"host_id", "key_id", b"key_id", "storage", b"storage", "tls_optional", b"tls_optional", "uri", b"uri"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___MemberCertificate: _TypeAlias = MemberCertificate  # noqa: Y015
-
-@_typing.final
-class RevokeRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SIGNED_LIST_FIELD_NUMBER: _builtins.int
-    signed_list: _builtins.str
-    """A list signed by an operator whose certificate is valid."""
-    def __init__(
-        self,
-        *,
-        signed_list: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["signed_list", b"signed_list"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RevokeRequest: _TypeAlias = RevokeRequest  # noqa: Y015
-
-@_typing.final
-class RevokeResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RevokeResponse: _TypeAlias = RevokeResponse  # noqa: Y015
 
 @_typing.final
 class ReloadSeedsRequest(_message.Message):

@@ -54,11 +54,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.ExplainRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.ExplainResponse.FromString,
                 _registered_method=True)
-        self.GetRevocations = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/GetRevocations',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.GetRevocationsRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.GetRevocationsResponse.FromString,
-                _registered_method=True)
         self.Leave = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/Leave',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.LeaveRequest.SerializeToString,
@@ -88,16 +83,6 @@ class GossipAdminServiceStub(object):
                 '/gossiper.v1.GossipAdminService/Assassinate',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.AssassinateRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.AssassinateResponse.FromString,
-                _registered_method=True)
-        self.FindRemovalTarget = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/FindRemovalTarget',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetResponse.FromString,
-                _registered_method=True)
-        self.Revoke = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/Revoke',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.RevokeRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.RevokeResponse.FromString,
                 _registered_method=True)
         self.ReloadSeeds = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/ReloadSeeds',
@@ -136,13 +121,6 @@ class GossipAdminServiceServicer(object):
     def Explain(self, request, context):
         """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
         asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetRevocations(self, request, context):
-        """Returns the node's revocation lists, and the certificate and the revocation state of every member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -194,20 +172,6 @@ class GossipAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FindRemovalTarget(self, request, context):
-        """Returns what an operator's order for Remove or Assassinate must name. It changes nothing.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Revoke(self, request, context):
-        """Applies a signed revocation list, which then spreads to all members.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ReloadSeeds(self, request, context):
         """Reloads all seed files and DNS names.
         """
@@ -245,11 +209,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.ExplainRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.ExplainResponse.SerializeToString,
             ),
-            'GetRevocations': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetRevocations,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.GetRevocationsRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.GetRevocationsResponse.SerializeToString,
-            ),
             'Leave': grpc.unary_unary_rpc_method_handler(
                     servicer.Leave,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.LeaveRequest.FromString,
@@ -279,16 +238,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.Assassinate,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.AssassinateRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.AssassinateResponse.SerializeToString,
-            ),
-            'FindRemovalTarget': grpc.unary_unary_rpc_method_handler(
-                    servicer.FindRemovalTarget,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetResponse.SerializeToString,
-            ),
-            'Revoke': grpc.unary_unary_rpc_method_handler(
-                    servicer.Revoke,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.RevokeRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.RevokeResponse.SerializeToString,
             ),
             'ReloadSeeds': grpc.unary_unary_rpc_method_handler(
                     servicer.ReloadSeeds,
@@ -409,33 +358,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/Explain',
             gossiper_dot_v1_dot_admin__pb2.ExplainRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.ExplainResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetRevocations(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/GetRevocations',
-            gossiper_dot_v1_dot_admin__pb2.GetRevocationsRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.GetRevocationsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -598,60 +520,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/Assassinate',
             gossiper_dot_v1_dot_admin__pb2.AssassinateRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.AssassinateResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def FindRemovalTarget(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/FindRemovalTarget',
-            gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.FindRemovalTargetResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Revoke(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/Revoke',
-            gossiper_dot_v1_dot_admin__pb2.RevokeRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.RevokeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,8 +39,6 @@ class GossipAdminServiceStub:
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
     """
-    GetRevocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetRevocationsRequest, _admin_pb2.GetRevocationsResponse]
-    """Returns the node's revocation lists, and the certificate and the revocation state of every member."""
     Leave: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LeaveRequest, _admin_pb2.LeaveResponse]
     """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
@@ -58,10 +56,6 @@ class GossipAdminServiceStub:
     """Permanently removes a dead node."""
     Assassinate: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]
     """Permanently removes an endpoint without contacting it."""
-    FindRemovalTarget: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FindRemovalTargetRequest, _admin_pb2.FindRemovalTargetResponse]
-    """Returns what an operator's order for Remove or Assassinate must name. It changes nothing."""
-    Revoke: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeRequest, _admin_pb2.RevokeResponse]
-    """Applies a signed revocation list, which then spreads to all members."""
     ReloadSeeds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]
     """Reloads all seed files and DNS names."""
     Broadcast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]
@@ -78,8 +72,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
     """
-    GetRevocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetRevocationsRequest, _admin_pb2.GetRevocationsResponse]  # type: ignore[assignment]
-    """Returns the node's revocation lists, and the certificate and the revocation state of every member."""
     Leave: _aio.UnaryUnaryMultiCallable[_admin_pb2.LeaveRequest, _admin_pb2.LeaveResponse]  # type: ignore[assignment]
     """The following operations fail with FAILED_PRECONDITION if the node's state does not allow them, and with
     INVALID_ARGUMENT if an argument is invalid. In both cases the message gives the reason and nothing has changed.
@@ -97,10 +89,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """Permanently removes a dead node."""
     Assassinate: _aio.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]  # type: ignore[assignment]
     """Permanently removes an endpoint without contacting it."""
-    FindRemovalTarget: _aio.UnaryUnaryMultiCallable[_admin_pb2.FindRemovalTargetRequest, _admin_pb2.FindRemovalTargetResponse]  # type: ignore[assignment]
-    """Returns what an operator's order for Remove or Assassinate must name. It changes nothing."""
-    Revoke: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeRequest, _admin_pb2.RevokeResponse]  # type: ignore[assignment]
-    """Applies a signed revocation list, which then spreads to all members."""
     ReloadSeeds: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReloadSeedsRequest, _admin_pb2.ReloadSeedsResponse]  # type: ignore[assignment]
     """Reloads all seed files and DNS names."""
     Broadcast: _aio.UnaryUnaryMultiCallable[_admin_pb2.BroadcastRequest, _admin_pb2.BroadcastResponse]  # type: ignore[assignment]
@@ -138,14 +126,6 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
         asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
         """
-
-    @_abc_1.abstractmethod
-    def GetRevocations(
-        self,
-        request: _admin_pb2.GetRevocationsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.GetRevocationsResponse, _abc.Awaitable[_admin_pb2.GetRevocationsResponse]]:
-        """Returns the node's revocation lists, and the certificate and the revocation state of every member."""
 
     @_abc_1.abstractmethod
     def Leave(
@@ -199,22 +179,6 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AssassinateResponse, _abc.Awaitable[_admin_pb2.AssassinateResponse]]:
         """Permanently removes an endpoint without contacting it."""
-
-    @_abc_1.abstractmethod
-    def FindRemovalTarget(
-        self,
-        request: _admin_pb2.FindRemovalTargetRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.FindRemovalTargetResponse, _abc.Awaitable[_admin_pb2.FindRemovalTargetResponse]]:
-        """Returns what an operator's order for Remove or Assassinate must name. It changes nothing."""
-
-    @_abc_1.abstractmethod
-    def Revoke(
-        self,
-        request: _admin_pb2.RevokeRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RevokeResponse, _abc.Awaitable[_admin_pb2.RevokeResponse]]:
-        """Applies a signed revocation list, which then spreads to all members."""
 
     @_abc_1.abstractmethod
     def ReloadSeeds(

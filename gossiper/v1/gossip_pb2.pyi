@@ -31,43 +31,6 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
-class FetchRevocationsRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FetchRevocationsRequest: _TypeAlias = FetchRevocationsRequest  # noqa: Y015
-
-@_typing.final
-class FetchRevocationsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SIGNED_LISTS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def signed_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 8 lists, in the order in which the receiver accepted them. See peerkit/tls/revocation.py."""
-
-    def __init__(
-        self,
-        *,
-        signed_lists: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["signed_lists", b"signed_lists"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FetchRevocationsResponse: _TypeAlias = FetchRevocationsResponse  # noqa: Y015
-
-@_typing.final
 class Sender(_message.Message):
     """The sender of a message. The receiver validates it before any other field.
 
@@ -578,7 +541,6 @@ class UserEvent(_message.Message):
     LAMPORT_TIME_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
-    PROOF_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     """The endpoint and generation of the originating node."""
     generation: _builtins.int
@@ -586,10 +548,6 @@ class UserEvent(_message.Message):
     """A Lamport timestamp, higher than that of every user event that the originating node had received."""
     name: _builtins.str
     payload: _builtins.bytes
-    @_builtins.property
-    def proof(self) -> Global___EventProof:
-        """Set if the originating node uses TLS. Nodes forward it unchanged."""
-
     def __init__(
         self,
         *,
@@ -598,49 +556,14 @@ class UserEvent(_message.Message):
         lamport_time: _builtins.int = ...,
         name: _builtins.str = ...,
         payload: _builtins.bytes = ...,
-        proof: Global___EventProof | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload", "proof", b"proof"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "lamport_time", b"lamport_time", "name", b"name", "payload", b"payload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UserEvent: _TypeAlias = UserEvent  # noqa: Y015
-
-@_typing.final
-class EventProof(_message.Message):
-    """The originating node's signature of a UserEvent. It covers the cluster's name, all other fields of the event, and
-    `host_id` and `expires_at_ms`. gossiper/wire/event_signatures.py defines the signed bytes.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HOST_ID_FIELD_NUMBER: _builtins.int
-    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_FIELD_NUMBER: _builtins.int
-    SIGNATURE_FIELD_NUMBER: _builtins.int
-    host_id: _builtins.str
-    expires_at_ms: _builtins.int
-    """The Unix time in milliseconds after which nodes that use TLS reject the event."""
-    certificate: _builtins.str
-    """The signer's certificate and the signature, encoded like the CERTIFICATE and SIGNATURE of an endpoint's state."""
-    signature: _builtins.str
-    def __init__(
-        self,
-        *,
-        host_id: _builtins.str = ...,
-        expires_at_ms: _builtins.int = ...,
-        certificate: _builtins.str = ...,
-        signature: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "expires_at_ms", b"expires_at_ms", "host_id", b"host_id", "signature", b"signature"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EventProof: _TypeAlias = EventProof  # noqa: Y015
 
 @_typing.final
 class ViewRequest(_message.Message):
@@ -827,7 +750,7 @@ class EndpointState(_message.Message):
     reset: _builtins.bool
     """If true, `values` is the full state, and any other key with a version up to states_version no longer exists."""
     verdict: _builtins.int
-    """The verdict is set by other members, so the owner's signature does not cover it."""
+    """Unlike the other fields, the verdict is set by other members."""
     @_builtins.property
     def values(self) -> _containers.RepeatedCompositeFieldContainer[Global___Value]: ...
     def __init__(

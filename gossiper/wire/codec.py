@@ -480,7 +480,7 @@ def _decode_sender(message: _MessageWithSender) -> Sender:
     if not version_min <= version <= version_max:
         reject("protocol_version", f"version {version} is outside the sender's own range {version_min}-{version_max}")
     generation = check_number("generation of the sender", wire.generation, "invalid_generation")
-    sender = Sender(name, version, check_endpoint(wire.endpoint), generation, None, version_min, version_max)
+    sender = Sender(name, version, check_endpoint(wire.endpoint), generation, version_min, version_max)
     # The rest of the message may be invalid in this version, which would hide the cause.
     check_protocol_version(sender)
     return sender

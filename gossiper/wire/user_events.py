@@ -5,24 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossiper import limits
-from gossiper.core.messages import EventProof, UserEvent
+from gossiper.core.messages import UserEvent
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, reject
 
 
 def encode_user_event(event: UserEvent) -> gossip_pb2.UserEvent:
     """Convert a user event to protobuf."""
-    wire = gossip_pb2.UserEvent(
+    return gossip_pb2.UserEvent(
         endpoint=event.endpoint,
         generation=event.generation,
         lamport_time=event.lamport_time,
         name=event.name,
         payload=event.payload,
     )
-    if (proof := event.proof) is not None:
-        wire.proof.host_id, wire.proof.expires_at_ms = proof.host_id, proof.expires_at_ms
-        wire.proof.certificate, wire.proof.signature = proof.certificate, proof.signature
-    return wire
 
 
 def decode_user_events(wire: Sequence[gossip_pb2.UserEvent]) -> tuple[UserEvent, ...]:
@@ -42,14 +38,4 @@ def _decode_user_event(wire: gossip_pb2.UserEvent) -> UserEvent:
         reject("invalid_field", f"a user event from {endpoint} must have a nonzero generation and lamport_time")
     if not name:
         reject("invalid_field", f"a user event from {endpoint} must have a name")
-    return UserEvent(endpoint, name, payload, generation, lamport_time, _decode_proof(wire))
-
-
-def _decode_proof(event: gossip_pb2.UserEvent) -> EventProof | None:
-    if not event.HasField("proof"):
-        return None
-    wire = event.proof
-    check_size("the host id of a user event", len(wire.host_id.encode()), limits.KEY_BYTES_MAX)
-    check_size("the certificate of a user event", len(wire.certificate.encode()), limits.MANAGED_STATES_BYTES_MAX)
-    check_size("the signature of a user event", len(wire.signature.encode()), limits.SIGNATURE_BYTES_MAX)
-    return EventProof(wire.host_id, check_number("expires_at_ms", wire.expires_at_ms), wire.certificate, wire.signature)
+    return UserEvent(endpoint, name, payload, generation, lamport_time)

@@ -31,7 +31,6 @@ from gossiper import (
     GossipError,
     LifecycleError,
     NotRunningError,
-    RemovalTarget,
     Status,
 )
 from gossiper.core.application_states import ApplicationState
@@ -427,14 +426,13 @@ class KvStoreNode:
                 "which case removing them loses writes. If they are permanently gone, use nodetool assassinate --force"
             ) from None
 
-    def list_absent_members(self) -> list[RemovalTarget]:
+    def list_absent_members(self) -> dict[str, str]:
         """List the replicas that count toward majorities although gossip does not know them.
 
         Returns:
-            The host ID, and the last known endpoint and generation, of each.
+            The last known endpoint of each, by host ID.
         """
-        entries = self.membership.list_absent_replicas()
-        return [RemovalTarget(entry.host_id, entry.last_endpoint, entry.generation, "") for entry in entries]
+        return {entry.host_id: entry.last_endpoint for entry in self.membership.list_absent_replicas()}
 
     async def remove_absent_member(self, host_id: str) -> None:
         """Retire a replica that gossip does not know. The other nodes learn of it when they merge their lists.

@@ -5,16 +5,13 @@
 
 from __future__ import annotations
 
-import ipaddress
 import queue
 import threading
-import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 
-import click
 import grpc
 
 from antientropy.v1 import admin_pb2 as repair_pb2
@@ -23,7 +20,6 @@ from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
 from gossiper_tools.nodetool.render import to_single_line
-from peerkit.logs import escape_unprintable
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import describe_connection_error
 from peerkit.rpc.unix_socket import is_listening, socket_path
@@ -33,8 +29,6 @@ from peerkit.tls.credentials import Tls, TlsError
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 #: Phrases in gRPC's error details that indicate a failure to connect.
 _CONNECT_FAILURE_PHRASES: Final = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
-#: The lifetime of a signed command, which allows for clock skew between the operator's machine and the nodes.
-SIGNATURE_LIFETIME_SECONDS: Final = 60
 #: Phrases in gRPC's error details that indicate a connection lost during a call.
 _CONNECTION_LOST_PHRASES: Final = ("Socket closed", "Connection reset", "Stream removed")
 #: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
@@ -73,7 +67,6 @@ class NodeClient:
             raise NodetoolError(
                 f"cannot trust the local socket: {error}; remove it and restart the node, or use -h to connect over TCP"
             ) from None
-        self._tls, self._tls_roles = tls, tls_roles
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
@@ -109,53 +102,6 @@ class NodeClient:
             The response message.
         """
         return self._call("gossip operations", method, wait_seconds, fields)
-
-    def sign_removal(self, action: str, name: str) -> str:
-        """Look up a member, print the order to remove it, and sign that order with the operator's certificate.
-
-        Args:
-            action: Either ``remove`` or ``assassinate``.
-            name: The prefix of the host id to remove, or the endpoint to assassinate.
-
-        Returns:
-            The signed order, or an empty string if there is no certificate.
-
-        Raises:
-            NodetoolError: The member is unknown, the node named another one, or the certificate cannot sign.
-        """
-        if self._tls is None:
-            return ""
-        try:
-            name = name if action == "remove" else _normalize_endpoint(name)
-        except ValueError as error:
-            raise NodetoolError(str(error), ExitStatus.USAGE) from None
-        target = self.execute("FindRemovalTarget", name=name)
-        # A malicious node could otherwise obtain an order for any member.
-        if not (target.host_id.startswith(name) if action == "remove" else target.endpoint == name):
-            found = escape_unprintable(f"{target.host_id} at {target.endpoint}")
-            raise NodetoolError(f"asked for {name}, but the node described {found}; nothing was signed")
-        try:
-            from peerkit.tls.orders import Order, sign_order  # noqa: PLC0415 - requires an optional dependency
-
-            expires_at = int(time.time()) + SIGNATURE_LIFETIME_SECONDS
-            order = Order(action, target.host_id, target.generation, expires_at, target.endpoint, target.replaces)
-            signed_order = sign_order(Tls(self._tls, roles=self._tls_roles), order)
-        except (TlsError, ModuleNotFoundError) as error:
-            raise NodetoolError(str(error), ExitStatus.USAGE) from None
-        text = f"Signed an order to {order}, valid for {SIGNATURE_LIFETIME_SECONDS} s"
-        click.echo(escape_unprintable(text), err=True)
-        return signed_order
-
-    def load_tls(self) -> Tls | None:
-        """Return the operator's credentials, or None if there are none.
-
-        Raises:
-            NodetoolError: The files are missing or invalid.
-        """
-        try:
-            return None if self._tls is None else Tls(self._tls, roles=self._tls_roles)
-        except TlsError as error:
-            raise NodetoolError(str(error), ExitStatus.USAGE) from None
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
         """Call a ``RepairAdminService`` method. ``service`` names the feature in the error if it is unsupported."""
@@ -352,13 +298,3 @@ class NodeClient:
         if code in {grpc.StatusCode.ABORTED, grpc.StatusCode.FAILED_PRECONDITION}:
             raise NodetoolError(f"rejected by {node}: {details}") from None
         raise NodetoolError(f"{node} returned {code.name}: {details}") from None
-
-
-def _normalize_endpoint(text: str) -> str:
-    """Return ``text`` in the form in which nodes report an endpoint, or raise ``ValueError``."""
-    host, _, port = text.lower().rpartition(":")
-    if not (host and port.isdecimal()):
-        raise ValueError(f"invalid endpoint {text!r}: expected HOST:PORT")
-    if host.startswith("["):
-        host = f"[{ipaddress.ip_address(host.strip('[]'))}]"
-    return f"{host}:{int(port)}"

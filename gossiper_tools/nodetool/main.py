@@ -16,7 +16,6 @@ from gossiper_tools.nodetool import (
     netstats,
     repair,
     repair_admin,
-    revocation,
     ring,
     status,
     topology,
@@ -57,7 +56,6 @@ _DISRUPTIVE_COMMANDS: Final = (
     "removenode",
     "assassinate",
     "recreate",
-    "revoke",
 )
 
 
@@ -114,8 +112,6 @@ for _command in (
     topology.drain,
     topology.removenode,
     topology.assassinate,
-    revocation.revoke,
-    revocation.revocations,
 ):
     nodetool.add_command(_command)
 

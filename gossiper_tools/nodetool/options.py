@@ -147,7 +147,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             type=click.Path(path_type=Path, exists=True, file_okay=False),
             metavar="DIR",
             help="Operator certificate directory. In a cluster with TLS, this is required to connect to a remote "
-            f"node or to remove nodes.  [env var: {TLS_ENV_VAR}]",
+            f"node.  [env var: {TLS_ENV_VAR}]",
             **common_kwargs,
         ),
         click.option(

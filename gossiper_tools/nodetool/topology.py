@@ -19,12 +19,6 @@ from gossiper_tools.nodetool.errors import (
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.progress import open_display
 from gossiper_tools.nodetool.render import format_endpoints, to_single_line
-from gossiper_tools.nodetool.revocation import (
-    describe_valid_certificate,
-    finish_removal,
-    keep_certificate_option,
-    try_fetch_status,
-)
 from gossiper_tools.nodetool.ring import describe_wait, format_count, format_partition_numbers
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
@@ -130,7 +124,6 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
             text = "Cancelled the decommission" if response.changed else "No decommission is in progress"
             options.show({"endpoint": response.endpoint, "changed": response.changed}, text)
             return
-        certificates = try_fetch_status(node)
         if node.describe_ring() is None:
             response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
         else:
@@ -141,10 +134,6 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
     live_peer_count = len(response.informed_peers) + len(response.uninformed_peers)
     content = {"endpoint": response.endpoint, "live_peer_count": live_peer_count}
     text = f"Left the cluster: confirmed by {len(response.informed_peers)} of {live_peer_count} live peers"
-    if certificates is not None:
-        key_id = next((entry.key_id for entry in certificates.members if entry.endpoint == response.endpoint), "")
-        content |= {"certificate_valid": True, "key_id": key_id or None}
-        text += f"\n{describe_valid_certificate(key_id, 'decommission does not revoke it')}"
     options.show(
         {
             **content,
@@ -229,8 +218,7 @@ def _parse_host_id(text: str) -> str:
 @node_command("nodetool removenode 8b244cb0-135d-4745-b498-86f46187348f", "nodetool removenode --force 8b244cb0")
 @click.argument("host_id", type=_parse_host_id)
 @click.option("-f", "--force", is_flag=True, help="Remove it even without a majority, or if rows would be lost.")
-@keep_certificate_option
-def removenode(options: Options, host_id: str, *, force: bool, keep_certificate: bool) -> None:
+def removenode(options: Options, host_id: str, *, force: bool) -> None:
     """Permanently remove a dead node from the cluster.
 
     HOST_ID can be abbreviated to any unique prefix. The removal takes effect immediately.
@@ -241,22 +229,13 @@ def removenode(options: Options, host_id: str, *, force: bool, keep_certificate:
     In other clusters, no data is streamed, but the remaining key-value nodes repair among themselves. The node can be
     restarted with --rejoin or with an empty data directory. If it was merely partitioned and is still running, it
     rejoins automatically.
-
-    With TLS, a certificate that only this node used is revoked, so the node needs a new one to return.
     """
     with connect(options) as node:
-        order = node.sign_removal("remove", host_id)
-        certificates = try_fetch_status(node)
-        response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, order=order, force=force)
-        finish_removal(
-            options,
-            node,
-            certificates,
-            host_id=host_id,
-            keep_certificate=keep_certificate,
-            content={"endpoint": response.endpoint, "host_id": response.host_id},
-            text=f"Removed {escape_unprintable(response.endpoint)} (host ID {escape_unprintable(response.host_id)})",
-        )
+        response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, force=force)
+    options.show(
+        {"endpoint": response.endpoint, "host_id": response.host_id},
+        f"Removed {escape_unprintable(response.endpoint)} (host ID {escape_unprintable(response.host_id)})",
+    )
 
 
 @node_command("nodetool assassinate 10.0.0.7:7000", "nodetool assassinate --force 10.0.0.7:7000")
@@ -264,23 +243,13 @@ def removenode(options: Options, host_id: str, *, force: bool, keep_certificate:
 @click.option(
     "-f", "--force", is_flag=True, help="Remove it even if it is still sending heartbeats. A live node will rejoin."
 )
-@keep_certificate_option
-def assassinate(options: Options, *, endpoint: str, force: bool, keep_certificate: bool) -> None:
+def assassinate(options: Options, *, endpoint: str, force: bool) -> None:
     """Forcibly remove an endpoint from the cluster.
 
     This is a last resort. Try removenode first. A member of a sharded cluster can only be removed with removenode.
-    With TLS, the certificate is revoked as by removenode, unless the node is alive.
     """
     with connect(options) as node:
-        order = node.sign_removal("assassinate", endpoint)
-        certificates = try_fetch_status(node)
-        response = node.execute("Assassinate", endpoint=endpoint, force=force, order=order)
-        finish_removal(
-            options,
-            node,
-            certificates,
-            endpoint=response.endpoint,
-            keep_certificate=keep_certificate,
-            content={"endpoint": response.endpoint, "forced": force},
-            text=f"Assassinated {escape_unprintable(response.endpoint)}",
-        )
+        response = node.execute("Assassinate", endpoint=endpoint, force=force)
+    options.show(
+        {"endpoint": response.endpoint, "forced": force}, f"Assassinated {escape_unprintable(response.endpoint)}"
+    )

@@ -277,10 +277,9 @@ def test_dead_node_is_replaced_over_tls(nodes: list[Node], tmp_path: Path) -> No
     seed, dead, replacement = nodes[:3]
     create_ca(tmp_path / "tls", "sharded-store")
 
-    def start(node: Node, *options: str, name: str = "") -> None:
+    def start(node: Node, *options: str) -> None:
         tls = tmp_path / "tls" / node.host_id
-        identity = issue_certificate(tmp_path / "tls", tls, NODE, name=name, hosts=["127.0.0.1"])
-        node.host_id = identity.make_host_id(node.host_id)
+        issue_certificate(tmp_path / "tls", tls, NODE, hosts=["127.0.0.1"])
         node.start(seed, f"--tls={tls}", "--rack=rack2", "--replication-factor=2", *options)
 
     start(seed)
@@ -294,7 +293,7 @@ def test_dead_node_is_replaced_over_tls(nodes: list[Node], tmp_path: Path) -> No
     assert seed.request("PUT", "key?query", b"value").status_code == 400
     dead.program.kill()
     assert seed.request("GET", "city").status_code == 503
-    start(replacement, f"--replace={dead.host_id}", name=dead.host_id)
+    start(replacement, f"--replace={dead.host_id}")
     wait_for_handoff([seed, replacement], copies=2)
     replacement.program.kill()
     assert replacement.read_store() == {"city": b"Paris"}

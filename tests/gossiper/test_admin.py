@@ -243,7 +243,7 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
         assert (view.status, view.get("HEALTH")) == ("LEFT", "not_serving,leaving")
         code, details = await call_and_get_error(admin, "Leave", timeout_seconds=3)
         assert (code, "already left" in details) == (FAILED, True)
-        assert await call_and_get_error(admin, "Revoke") == (FAILED, LEFT_CLUSTER_MESSAGE)
+        assert await call_and_get_error(admin, "Broadcast", name="event") == (FAILED, LEFT_CLUSTER_MESSAGE)
 
     run_scenario(scenario)
 

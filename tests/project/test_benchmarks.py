@@ -39,10 +39,9 @@ def test_compact_exchange_is_smaller_than_plain() -> None:
     assert compact["microseconds"] > 0
 
 
-def test_tls_and_signature_overhead_is_small() -> None:
+def test_tls_overhead_is_small() -> None:
     result = run_benchmark("tls", "--turns", "1")
     assert 0 < result["ratio"]["bytes"] < 60
-    assert result["state"]["bytes"] < 1000
 
 
 @pytest.mark.parametrize(("name", "case"), [("failure_detector", "report_half"), ("tree", "build_tree")])

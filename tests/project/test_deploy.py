@@ -125,10 +125,9 @@ def test_shell_blocks_are_valid(name: str, tmp_path: Path, monkeypatch: pytest.M
     subprocess.run(["sh", "-n"], input=script, text=True, check=True)
     assert [path for path in re.findall(r"deploy/\S+", script) if not (ROOT / path).exists()] == []
     assert set(re.findall(r"compose.yaml exec (\w+)", script)) <= set(SERVICES)
-    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain|--tls)\b[^;\n]*)", script)
+    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain|removenode)\b[^;\n]*)", script)
     assert commands
     monkeypatch.chdir(tmp_path)
-    Path("operator").mkdir()  # The Kubernetes guide passes this directory to --tls.
     for program, arguments in commands:
         main = cli.main if program == "kvstore" else nodetool
         assert main([*shlex.split(arguments), "--help"]) == 0, arguments

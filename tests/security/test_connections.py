@@ -27,7 +27,7 @@ from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairSer
 from antientropy.repair.rpc.transport import METHODS, CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.core.messages import Heartbeat, Sender, WatchRequest
+from gossiper.core.messages import GossipDigestAck2, Heartbeat, Sender, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
@@ -44,6 +44,7 @@ from peerkit.tls.credentials import Tls
 
 DEADLINE_SECONDS = 20.0
 NODE_URI = "spiffe://shop/node/server"
+PUSH = GossipDigestAck2(Sender("shop", 2, "127.0.0.1:9", 1), ())
 WATCH = WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 5)
 CALL_ERRORS = (KvStoreError, NodetoolError, CallError, TransportError)
 
@@ -191,7 +192,7 @@ async def make_call(world: World, caller: str, endpoint: str) -> Call:
     tls, stack = world.make_tls(), world.stack
     if caller == "gossip":
         gossip, _ = await world.start_gossip(tls)
-        return lambda: gossip.fetch_revocations(endpoint, DEADLINE_SECONDS)
+        return lambda: gossip.send(endpoint, PUSH, DEADLINE_SECONDS)
     if caller.startswith("repair"):
         connection = (await stack.enter_async_context(closing_async(GrpcPeerTransport(tls)))).connect(endpoint)
         if caller == "repair":
@@ -292,11 +293,11 @@ async def test_connection_failures_are_explained(world: World, caplog: pytest.Lo
 
 async def test_closed_port_is_reported_as_connection_refused_with_tls(world: World) -> None:
     (gossip, _), peer = await world.start_gossip(world.make_tls()), await world.serve(world.issue())
-    await gossip.fetch_revocations(peer.endpoint, DEADLINE_SECONDS)
+    await gossip.send(peer.endpoint, PUSH, DEADLINE_SECONDS)
     await peer.server.stop(DEADLINE_SECONDS)
     for _ in ("with a pinned certificate", "without one"):
         with pytest.raises(TransportError) as caught:
-            await gossip.fetch_revocations(peer.endpoint, DEADLINE_SECONDS)
+            await gossip.send(peer.endpoint, PUSH, DEADLINE_SECONDS)
         assert caught.value.reason == CONNECTION_REFUSED
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import logging
 import ssl
@@ -12,7 +11,6 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,27 +21,24 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from foreign_certificates import KeyPair, issue, issue_ca, make_key_usage, mount_secret, sign_unchecked
+from foreign_certificates import KeyPair, issue, issue_ca, make_key_usage, mount_secret
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kv_nodes import InProcessNodes
 
 import antientropy
 import peerkit.tls.credentials
-from gossiper import AsyncGossiper, ConfigError, GossipConfig, limits
+from gossiper import AsyncGossiper, ConfigError, GossipConfig
 from gossiper.cli.main import main as gossiper_main
-from gossiper.core.application_states import REPLACES_BYTES_MAX
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore_main
-from peerkit.tls.chains import CHAIN_BYTES_MAX, INTERMEDIATES_MAX
+from peerkit.tls.chains import INTERMEDIATES_MAX
 from peerkit.tls.credentials import Tls, TlsError
 from peerkit.tls.identity import read_identity
-from peerkit.tls.signatures import SignatureError, sign, verify_signature
 
 pytestmark = pytest.mark.slow
 
 NODE_URI = "spiffe://shop/node/a"
-CLIENT_URI = "spiffe://shop/client/web"
 OPERATOR_URI = "spiffe://shop/operator/mallory"
 ACCOUNTS = "spiffe://cluster.local/ns/shop/sa"
 ROLES = (f"{ACCOUNTS}/kvstore=shop/node", f"{ACCOUNTS}/web=shop/client", f"{ACCOUNTS}/admin=shop/operator")
@@ -122,33 +117,11 @@ SUPPORTED: dict[str, Callable[[], Files]] = {
 
 
 @pytest.mark.parametrize("kind", SUPPORTED)
-async def test_members_with_foreign_certificates_exchange_signed_statements(tmp_path: Path, kind: str) -> None:
+async def test_members_with_foreign_certificates_exchange_values(tmp_path: Path, kind: str) -> None:
     directory = mount_secret(tmp_path / "tls", *SUPPORTED[kind]())
     async with AsyncGossiper(make_config(directory)) as a, AsyncGossiper(make_config(directory, a)) as b:
         await b.publish({"color": "red"})
         await wait_until(lambda: (view := a.member(b.endpoint)) and view.alive and view.get("color") == "red")
-
-
-async def test_longest_chains_can_sign_orders_and_revocations(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (leaf, *intermediates), root = make_chain(INTERMEDIATES_MAX, get_rsa_key(4096))
-    operator_leaf = issue(intermediates[0], OPERATOR_URI, key=get_rsa_key(4096))
-    node, operator, client = (
-        mount_secret(tmp_path / name, [pair, *intermediates], root)
-        for name, pair in (("node", leaf), ("operator", operator_leaf), ("web", issue(intermediates[0], CLIENT_URI)))
-    )
-    async with InProcessNodes(tmp_path) as nodes:
-        cluster = await nodes.start_cluster("a", "b", "c", cluster_name="shop", tls=node)
-        a, b, c = (one.gossiper for one in cluster)
-        endpoint, host_id = c.endpoint, c.host_id
-        await nodes.stop("c")
-        await wait_until(lambda: not a.is_alive(endpoint))
-        port = nodes.get_address("a", "admin").rpartition(":")[2]
-        for command in (["removenode", host_id], ["revoke", str(client)]):
-            result = await run_nodetool(capsys, f"--tls={operator}", *command, port=port)
-            assert result.status == 0, result
-        await wait_until(lambda: (view := b.member(endpoint)) is None or view.status == "removed")
 
 
 CLIENT_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -194,13 +167,7 @@ def test_encrypted_key_is_rejected(verifier: Tls) -> None:
         Tls(verifier.directory)
 
 
-def test_longest_chains_fit_into_an_endpoint_state() -> None:
-    signed_bytes_max = CHAIN_BYTES_MAX + limits.SIGNATURE_BYTES_MAX
-    removal_bytes_max = 2 * signed_bytes_max + 2 * REPLACES_BYTES_MAX  # The operator's order repeats REPLACES.
-    assert removal_bytes_max < limits.MANAGED_STATES_BYTES_MAX
-
-
-# -- chains that accompany signatures ----------------------------------------------------------------------------------
+# -- chains ------------------------------------------------------------------------------------------------------------
 
 
 def constrain(name: x509.GeneralName) -> KeyPair:
@@ -222,45 +189,21 @@ INVALID_CHAINS: dict[str, Callable[[], Files]] = {
     "issued after the intermediate expired": lambda: make_chain_below(issue_ca("old", ROOT, hours=(-9, -8))),
     "padded with intermediates": lambda: make_chain_below(*[INTERMEDIATE] * (INTERMEDIATES_MAX + 1)),
     "too large": lambda: make_chain_below(INTERMEDIATE, hosts=[x509.DNSName("a" * 60 + ".test")] * 100),
-    "CA as signer": lambda: make_chain_below(INTERMEDIATE, is_ca=True),
 }
 
 
 @pytest.mark.parametrize("kind", INVALID_CHAINS)
-def test_signature_with_an_invalid_chain_is_rejected(verifier: Tls, kind: str) -> None:
-    valid_chain = make_chain_below(constrain(x509.DNSName("a.test")), hosts=[x509.DNSName("a.test")])[0]
-    assert verify_signature(verifier, "p", *sign_unchecked(valid_chain, "shop", "p", b""), b"").uri == OPERATOR_URI
-    signed = sign_unchecked(INVALID_CHAINS[kind]()[0], "shop", "p", b"")
-    for historical in (False, True):
-        with pytest.raises(SignatureError):
-            verify_signature(verifier, "p", *signed, b"", historical=historical)
-
-
-def test_signature_expires_with_its_intermediate_unless_it_is_historical(verifier: Tls) -> None:
-    chain, _ = make_chain_below(issue_ca("old", ROOT, hours=(-900, -800)), hours=(-850, 24))
-    signed = sign_unchecked(chain, "shop", "p", b"")
-    with pytest.raises(SignatureError, match="expired"):
-        verify_signature(verifier, "p", *signed, b"")
-    assert verify_signature(verifier, "p", *signed, b"", historical=True).uri == OPERATOR_URI
+def test_invalid_chain_is_rejected_at_the_start(tmp_path: Path, kind: str) -> None:
+    valid_files = make_chain_below(constrain(x509.DNSName("a.test")), hosts=[x509.DNSName("a.test")])
+    assert Tls(mount_secret(tmp_path / "valid", *valid_files)).identity.uri == OPERATOR_URI
+    with pytest.raises(TlsError):
+        Tls(mount_secret(tmp_path / "invalid", *INVALID_CHAINS[kind]()))
 
 
 def test_ca_that_was_renewed_with_the_same_key_is_preferred(tmp_path: Path) -> None:
     old = issue_ca("root", hours=(-900, -1))
     chain, renewed = [issue(old, NODE_URI, hours=(-800, 24))], issue_ca("root", key=old.key, hours=(-2, 900))
     assert not Tls(mount_secret(tmp_path / "tls", chain, old, renewed)).rejection_reason
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")  # cryptography warns about some malformed fields.
-def test_corrupt_chain_raises_only_signature_errors(verifier: Tls) -> None:
-    chain, rng = make_chain_below(INTERMEDIATE)[0], Random(1)
-    signature = sign_unchecked(chain, "shop", "p", b"")[1]
-    for _ in range(1500):
-        parts = [bytearray(pair.der) for pair in chain]
-        part = rng.choice(parts)
-        part[rng.randrange(len(part) - 80)] ^= 1 << rng.randrange(8)
-        verifier.identify(bytes(part))
-        with pytest.raises(SignatureError):
-            verify_signature(verifier, "p", b",".join(map(base64.b64encode, parts)).decode(), signature, b"")
 
 
 # -- roles -------------------------------------------------------------------------------------------------------------
@@ -313,17 +256,6 @@ def test_ids_that_are_not_in_tls_roles_get_no_role(tmp_path: Path) -> None:
     for uri in (f"{ACCOUNTS}/admin2", f"{ACCOUNTS}/admin/x", "spiffe://other.local/ns/shop/sa/admin", OPERATOR_URI):
         pair = issue(ROOT, uri)
         assert tls.identify(pair.der) is None
-        with pytest.raises(SignatureError, match="role"):
-            verify_signature(tls, "p", *sign_unchecked([pair], "shop", "p", b""), b"")
-
-
-def test_clusters_in_one_trust_domain_do_not_accept_each_others_signatures(tmp_path: Path) -> None:
-    """One service account is the operator of both clusters."""
-    admin, node = mount_account(tmp_path, "admin"), mount_account(tmp_path, "kvstore")
-    signed = sign(Tls(admin, roles=ROLES), "p", b"")
-    assert verify_signature(Tls(node, roles=ROLES), "p", *signed, b"").role == "operator"
-    with pytest.raises(SignatureError):
-        verify_signature(Tls(node, roles=[entry.replace("=shop/", "=bank/") for entry in ROLES]), "p", *signed, b"")
 
 
 @pytest.mark.parametrize(
@@ -481,29 +413,9 @@ def test_node_certificate_can_have_a_wildcard_and_a_new_identity(
 
     monkeypatch.chdir(tmp_path)
     assert gossiper_main(["tls", "init", "shop"]) == 0
-    first = issue_node()
-    identity = first.identity
+    identity = issue_node().identity
     assert identity.covers_host("db-1.shop.internal")
-    first.revoke([identity.uri, identity.key_id])
-    assert first.is_revoked(issue_node().identity)
-    assert not first.is_revoked(issue_node("--new").identity)
-    assert issue_node("--host-id", identity.name.upper()).identity.can_use_host_id(identity.name)
-    for arguments in (["*.shop"], ["a*.shop.internal"], [".."], ["a", "--new", "--host-id", identity.name]):
+    assert issue_node().identity.uri == identity.uri
+    assert issue_node("--new").identity.uri != identity.uri
+    for arguments in (["*.shop"], ["a*.shop.internal"], [".."]):
         assert gossiper_main(["tls", "node", *arguments]) != 0
-
-
-def test_old_signature_stays_valid_after_the_authority_is_renewed_with_its_key(tmp_path: Path) -> None:
-    """cert-manager renews a CA in this way. Revocations and removals must outlive the certificates that signed them."""
-    old_ca = issue_ca("root")
-    renewed_ca = issue_ca("root", key=old_ca.key, hours=(-1, 1000))
-    verifier = Tls(mount_secret(tmp_path / "node", [issue(renewed_ca, "spiffe://shop/node/a")], renewed_ca))
-    for issuer in old_ca, issue_ca("root"):
-        operator = issue(issuer, "spiffe://shop/operator/alice", hours=(-100, -50))
-        signed = sign_unchecked([operator], "shop", "test", b"data")
-        with pytest.raises(SignatureError):
-            verify_signature(verifier, "test", *signed, b"data")
-        if issuer is old_ca:
-            assert verify_signature(verifier, "test", *signed, b"data", historical=True).name == "alice"
-        else:
-            with pytest.raises(SignatureError, match="path"):
-                verify_signature(verifier, "test", *signed, b"data", historical=True)

@@ -20,10 +20,7 @@ from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairSer
 from antientropy.v1 import admin_pb2 as repair_pb2
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.cli.run import _serve_admin
-from gossiper.core.application_states import format_removed_status
-from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.v1 import admin_pb2 as gossip_pb2
-from gossiper.wire.signatures import StateSignatures
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.admission import get_peer_host
@@ -120,18 +117,6 @@ async def test_peer_and_client_ports_have_no_admin_services(authority: Authority
         node = await nodes.start("a", tls=authority.issue("a"), tls_optional=True)
         for address in node.addresses.peers, node.addresses.clients:
             assert await call(address, *ADMIN_METHODS) == {"UNIMPLEMENTED"}
-
-
-@pytest.mark.parametrize("remover", [{}, {"REMOVED_BY": "6f9619ff-8b86-4011-b42d-00c04fc964ff"}])
-def test_removal_needs_an_order_while_tls_is_optional(authority: Authority, remover: dict[str, str]) -> None:
-    signatures = StateSignatures(Tls(authority.issue("a"), optional=True))
-
-    def verify(**values: str) -> str:
-        pairs = tuple((key, VersionedValue(16, value)) for key, value in {"HOST_ID": "victim", **values}.items())
-        return signatures.find_error(EndpointState("127.0.0.2:7000", 1, 100, 1, 0, 16, pairs, 16, reset=True))
-
-    assert not verify(STATUS="NORMAL")  # A member without a certificate cannot sign.
-    assert verify(STATUS=format_removed_status("victim", 0.0), **remover)
 
 
 async def test_operator_removes_a_member_while_tls_is_optional(

@@ -23,7 +23,6 @@ from tests.simulation.run import run_seed
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
 @click.option("--sharded", is_flag=True, help="Simulate a sharded cluster whose nodes join, leave and lose stores.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
-@click.option("--tls", is_flag=True, help="Make members sign what they publish.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
 @click.option(
     "--seconds",
@@ -33,12 +32,12 @@ from tests.simulation.run import run_seed
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
     """Simulate clusters in virtual time, inject faults derived from a seed, and check invariants."""
-    if settings["leaders"] and (settings["store"] or settings["tls"]):
-        raise click.UsageError("--leaders cannot be combined with --store or --tls")
+    if settings["leaders"] and settings["store"]:
+        raise click.UsageError("--leaders cannot be combined with --store")
     if settings["overload"] and (settings["store"] or settings["leaders"]):
         raise click.UsageError("--overload cannot be combined with --store or --leaders")
-    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb", "tls")):
-        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload, --lmdb or --tls")
+    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb")):
+        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload or --lmdb")
     settings["seconds"] = settings["seconds"] or (SHARDED_SECONDS if settings["sharded"] else SECONDS)
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()

@@ -123,7 +123,7 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
                 if not host_id:
                     continue
                 with suppress(GossipError):
-                    gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
+                    gossiper.remove(host_id)
                     break
             for other in core:
                 await _remove_absent(other, machine.endpoint)
@@ -133,9 +133,9 @@ async def _remove_retired(world: World, core: list[Machine]) -> None:
 async def _remove_absent(machine: Machine, endpoint: str) -> None:
     """Remove the replicas at ``endpoint`` that the node on ``machine`` still lists although gossip forgot them."""
     if isinstance(machine, StoreMachine) and (node := machine.running) and (process := machine.process):
-        for target in node.list_absent_members():
-            if target.endpoint == endpoint:
-                await process.run(node.remove_absent_member(target.host_id))
+        for host_id, last_endpoint in node.list_absent_members().items():
+            if last_endpoint == endpoint:
+                await process.run(node.remove_absent_member(host_id))
 
 
 async def _revive(world: World, machine: Machine) -> None:
@@ -324,11 +324,8 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     observer = world.observers.get(machine.endpoint)
     if machine.node is None or machine.paused or observer is None or observer.engine.stopped:
         return
-    state, version = observer.engine.state, observer.engine.local.next_version()
-    if state.signatures is None:
-        state.purge_tombstones(int(state.table.states_version[state.local_slot]))
-    elif version is not None and not state.table.is_stopped[state.local_slot] and state.purge_tombstones(version):
-        state.publish({}, version, {})  # As in a real purge, because the signature covers tombstones.
+    state = observer.engine.state
+    state.purge_tombstones(int(state.table.states_version[state.local_slot]))
     observer.record_local_slot()
 
 
@@ -380,11 +377,9 @@ async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -
         victim = rng.choice(victims)
         try:
             if rng.random() < 0.3:
-                order = machine.sign_as_operator(gossiper, "assassinate", victim.endpoint)
-                gossiper.assassinate(victim.endpoint, force=rng.random() < 0.5, order=order)
+                gossiper.assassinate(victim.endpoint, force=rng.random() < 0.5)
             else:
-                host_id = victim.host_id or ""
-                gossiper.remove(host_id, order=machine.sign_as_operator(gossiper, "remove", host_id))
+                gossiper.remove(victim.host_id or "")
         except GossipError as error:
             world.log(f"{victim.endpoint} cannot be removed: {error}")
 

@@ -11,14 +11,10 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from antientropy.errors import AntiEntropyError
-from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError, RemovalTarget
+from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import VirtualClock
 from gossiper.transport.memory import MemoryTransport
 from gossiper_tools.kvstore.errors import KvStoreError
-from peerkit.tls.ca import issue_certificate
-from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import NODE, OPERATOR
-from peerkit.tls.orders import Order, sign_order
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
@@ -45,7 +41,6 @@ class Machine:
         directory: The directory that holds the machine's files.
         rng: The machine's private random number generator.
         settings: Additional keyword arguments for the node's configuration.
-        ca_directory: The directory of the CA that issues node and operator certificates, or None to disable TLS.
     """
 
     def __init__(
@@ -55,8 +50,6 @@ class Machine:
         directory: Path,
         rng: Random,
         settings: dict[str, Any],
-        *,
-        ca_directory: Path | None = None,
     ) -> None:
         self.number = number
         self.endpoint = f"10.0.0.{number}:7000"
@@ -72,7 +65,6 @@ class Machine:
         self.network = network
         self.rng = rng
         self.settings = settings
-        self.ca_directory = ca_directory
         self.host_id = self._make_host_id()
         self._run_count = 0
         self._move_count = 0
@@ -101,35 +93,12 @@ class Machine:
             host_id=self.host_id,
             replace=self.replaces,
             random_seed=self.rng.getrandbits(63),
-            tls=self._get_certificate(),
             **self.settings,
         )
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
     def _make_host_id(self) -> str:
-        host_id, tls = str(uuid.UUID(int=self.rng.getrandbits(128), version=4)), self._get_certificate()
-        return host_id if tls is None else Tls(tls).identity.make_host_id(host_id)
-
-    def _get_certificate(self) -> Path | None:
-        """Return the certificate for this address. All share one identity, so any node may replace any other."""
-        if self.ca_directory is None:
-            return None
-        host = self.endpoint.partition(":")[0]
-        target = self.ca_directory / host
-        if not target.exists():
-            issue_certificate(self.ca_directory, target, NODE, name="simulation", hosts=[host])
-        return target
-
-    def sign_as_operator(self, member: AsyncGossiper, action: str, name: str) -> str:
-        """Return the operator's order for the host id or endpoint ``name``, or an empty string if TLS is disabled."""
-        return "" if self.ca_directory is None else self.sign_removal(action, member.find_removal_target(name))
-
-    def sign_removal(self, action: str, target: RemovalTarget) -> str:
-        """Return the operator's order for ``target``."""
-        assert self.ca_directory is not None
-        expires_at = int(self.clock.now().wall) + 60
-        order = Order(action, target.host_id, target.generation, expires_at, target.endpoint, target.replaces)
-        return sign_order(Tls(self.ca_directory / OPERATOR), order)
+        return str(uuid.UUID(int=self.rng.getrandbits(128), version=4))
 
     async def discard_node(self, node: Any) -> None:
         """Release the resources of a killed node."""

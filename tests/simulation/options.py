@@ -43,8 +43,6 @@ class Options:
     """If True, the simulation runs sharded nodes through changes of topology."""
     lmdb: bool = False
     """Whether to store rows in LMDB, which is slower, instead of in memory."""
-    tls: bool = False
-    """Whether members have certificates and sign their states."""
     nodes: int | None = None
     """The initial number of nodes, or None to derive it from the seed."""
     seconds: float = SECONDS
@@ -53,7 +51,7 @@ class Options:
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
-        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--tls"] * self.tls
+        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--sharded"] * self.sharded
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])

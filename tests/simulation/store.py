@@ -77,9 +77,8 @@ class StoreMachine(Machine, Environment):
         *,
         rows: Rows,
         lmdb: bool = False,
-        ca_directory: Path | None = None,
     ) -> None:
-        super().__init__(number, network, directory, rng, settings, ca_directory=ca_directory)
+        super().__init__(number, network, directory, rng, settings)
         self.has_all_rows = True
         """Whether the machine has never lost its rows, or has finished bootstrapping since it did."""
         self.sends_rows = True
@@ -109,7 +108,7 @@ class StoreMachine(Machine, Environment):
             listen_peers=self.endpoint,
             listen_clients=self.endpoint.replace("7000", "9042"),
             listen_admin="127.0.0.1:7199",
-            **{"replace": self.replaces, "tls": self._get_certificate(), **self.settings},
+            **{"replace": self.replaces, **self.settings},
         )
         return KvStoreNode(config, environment=self)
 

@@ -24,7 +24,7 @@ from tests.simulation.sharded.faults import SHARDED_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
-#: The first of these seeds uses LMDB, and the second uses TLS.
+#: The first of these seeds uses LMDB.
 STORE_SEEDS = (1, 2)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
@@ -42,14 +42,12 @@ def assert_no_violation(options: Options) -> dict[str, int]:
 
 @pytest.mark.parametrize("seed", GOSSIP_SEEDS)
 def test_gossipers_converge_after_faults(seed: int) -> None:
-    assert_no_violation(Options(seed=seed, tls=seed % 2 == 1))
+    assert_no_violation(Options(seed=seed))
 
 
 @pytest.mark.parametrize("seed", [STORE_SEEDS[0], pytest.param(STORE_SEEDS[1], marks=pytest.mark.slow)])
 def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> None:
-    counts = assert_no_violation(
-        Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0], tls=seed == STORE_SEEDS[1])
-    )
+    counts = assert_no_violation(Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0]))
     assert counts.get("put")
 
 

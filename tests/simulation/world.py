@@ -10,8 +10,6 @@ from random import Random
 from typing import Any, Final
 
 from gossiper.testing.virtual_loop import START_MONOTONIC_SECONDS
-from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.identity import OPERATOR
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import Observer
@@ -59,10 +57,6 @@ class World:
         """An event that is set when a violation is found."""
         self.trace: deque[str] = deque(maxlen=TRACE_LINES_MAX)
         self._directory = directory
-        self._ca_directory = directory / "tls" if options.tls else None
-        if self._ca_directory is not None:
-            create_ca(self._ca_directory, "simulation")
-            issue_certificate(self._ca_directory, self._ca_directory / OPERATOR, OPERATOR)
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop, which is remembered because a simulated thread job logs without a running one."""
         self._hash = hashlib.sha256()
@@ -128,7 +122,6 @@ class World:
                 settings,
                 rows=self.rows,
                 lmdb=self.options.lmdb,
-                ca_directory=self._ca_directory,
             )
         elif self.options.leaders:
             settings |= gossip | {"min_members": self.swarm.min_members}
@@ -136,7 +129,7 @@ class World:
                 number, self.network, directory, rng, settings, tenures=self.tenures, report=self.report, log=self.log
             )
         else:
-            machine = Machine(number, self.network, directory, rng, settings | gossip, ca_directory=self._ca_directory)
+            machine = Machine(number, self.network, directory, rng, settings | gossip)
         machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
         self.machines.append(machine)
         return machine

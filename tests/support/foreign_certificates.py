@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import base64
 import datetime as dt
 import ipaddress
-import json
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -100,10 +98,3 @@ def mount_secret(directory: Path, chain: Sequence[KeyPair], *trusted: KeyPair) -
     (directory / "..data_tmp").symlink_to(version.name)
     (directory / "..data_tmp").replace(directory / "..data")
     return directory
-
-
-def sign_unchecked(chain: Sequence[KeyPair], cluster: str, purpose: str, data: bytes) -> tuple[str, str]:
-    """Sign ``data`` with an ECDSA key whose chain has not been validated, as an attacker would."""
-    message = json.dumps(["gossiper", cluster, purpose]).encode() + b"\n" + data
-    signature = chain[0].key.sign(message, ec.ECDSA(hashes.SHA256()))
-    return ",".join(base64.b64encode(pair.der).decode() for pair in chain), base64.b64encode(signature).decode()

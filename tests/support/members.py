@@ -8,7 +8,6 @@
         await cluster.wait_for_view(c, "alive", "NORMAL")
 
 Every scenario also checks the order of all events, and that no member had an internal error or leaked a task.
-If ``WITH_TLS=1`` is set in the environment, members have certificates and sign what they publish.
 """
 
 from __future__ import annotations
@@ -17,13 +16,8 @@ import asyncio
 import functools
 import inspect
 import itertools
-import os
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
-from pathlib import Path
-from typing import Any, Concatenate, Final, ParamSpec, cast
-
-from certificates import Authority, sign_removal
+from typing import Any, Concatenate, ParamSpec, cast
 
 from gossiper import (
     AsyncGossiper,
@@ -39,7 +33,6 @@ from gossiper import (
     EndpointTrusted,
     Event,
     EventsMissed,
-    GossipConfig,
     LeaderChanged,
     LocalStopped,
     StateChanged,
@@ -47,21 +40,8 @@ from gossiper import (
 )
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import EngineEvent, RoundDue
-from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
-from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import NODE, Identity, format_identity_uri
-
-WITH_TLS: Final = bool(os.environ.get("WITH_TLS"))
-_SHARED_NAME: Final = "members"
-
-
-def adapt_host_id(host_id: str, cluster: str = "test") -> str:
-    """Return the host id that a member gets for the configured ``host_id``. With TLS, it must match the certificate."""
-    identity = Identity(cluster, NODE, _SHARED_NAME, (), format_identity_uri(cluster, NODE, _SHARED_NAME), "")
-    return identity.make_host_id(host_id) if WITH_TLS else host_id
-
 
 P = ParamSpec("P")
 Subject = AsyncGossiper | str
@@ -108,7 +88,6 @@ class Members(MemoryCluster):
         self._events: dict[AsyncGossiper, list[Event]] = {}
         self._readers: list[asyncio.Task[None]] = []
         self._deferred_events: dict[AsyncGossiper, list[EngineEvent]] = {}
-        self._authorities: dict[str, Authority] = {}
 
     async def start_node(self, *args: Any, **config_changes: Any) -> AsyncGossiper:
         """Start a node and record its events."""
@@ -121,33 +100,6 @@ class Members(MemoryCluster):
     def _choose_seeds(self, endpoint: str) -> tuple[str, ...]:
         """Keep the first node as the only seed, so that a scenario can show what happens without it."""
         return (self._seed_endpoint or endpoint,)
-
-    async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
-        if not WITH_TLS:
-            return await super()._start(config, endpoint)
-        assert self._directory is not None
-        cluster = config.cluster_name
-        if cluster not in self._authorities:
-            self._authorities[cluster] = Authority(Path(self._directory.name) / f"tls {cluster}", cluster)
-        authority = self._authorities[cluster]
-        host = parse_endpoint(config.advertise or endpoint)[0]
-        # All members share an identity, as pods do, so that any of them can replace any other.
-        tls = authority.directory / host
-        if not tls.exists():
-            authority.issue(host, host=host, host_id=_SHARED_NAME)
-        host_id = config.host_id and adapt_host_id(config.host_id, cluster)
-        member = await super()._start(replace(config, tls=tls, host_id=host_id), endpoint)
-        operator = Tls(authority.issue("alice", "operator"))
-
-        def order(action: str, name: str) -> str:
-            return sign_removal(operator, member, action, name, self._get_clock(endpoint)().wall)
-
-        remove, assassinate = member.remove, member.assassinate
-        cast("Any", member).remove = lambda host_id: remove(host_id, order=order("remove", host_id))
-        cast("Any", member).assassinate = lambda endpoint, force=False: assassinate(
-            endpoint, force=force, order=order("assassinate", canonical_endpoint(endpoint))
-        )
-        return member
 
     def _record(self, member: AsyncGossiper) -> AsyncGossiper:
         events = self._events[member] = []

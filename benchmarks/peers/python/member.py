@@ -19,7 +19,7 @@ from pathlib import Path
 LIBRARY, BLOCK_SECONDS, CERTIFICATES, LISTEN, *SEEDS = sys.argv[1:]
 #: The modules that gossiper would import on first use, during the start.
 LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc", "gossiper.explain.text")
-LATE_TLS_IMPORTS = ("gossiper.wire.signatures", "cryptography.hazmat.backends.openssl", "_strptime")
+LATE_TLS_IMPORTS = ("cryptography.hazmat.backends.openssl", "_strptime")
 
 
 def report(status: str, endpoint: str) -> None:

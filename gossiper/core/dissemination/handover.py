@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from gossiper.core.dissemination.recipients import Recipients
-from gossiper.core.dissemination.rumours import BATCH_SECONDS, FANOUT, TIMER_TOLERANCE_SECONDS, take_batch
+from gossiper.core.dissemination.rumours import BATCH_SECONDS, FANOUT, TIMER_TOLERANCE_SECONDS
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.messages import Farewell, GossipDigestAck2, Rumour, UserEvent
 from gossiper.core.state import ClusterState
@@ -210,7 +210,7 @@ class Handover:
             self._wake(progress.resend_at)
         effects: list[Effect] = []
         for peer, items in batches.items():
-            while batch := take_batch(items, USER_EVENTS_PER_MESSAGE_MAX):
+            while batch := items[:USER_EVENTS_PER_MESSAGE_MAX]:
                 effects.append(Send(peer, self._build_message(batch)))
                 del items[: len(batch)]
         if dropped_count:

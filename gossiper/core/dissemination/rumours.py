@@ -19,7 +19,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.effects import Effect, Send
@@ -37,7 +37,7 @@ from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import Conviction, EndpointState, Rumour, UserEvent, measure_state, take_states
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
-from gossiper.limits import HOPS_MAX, USER_EVENTS_BYTES_MAX
+from gossiper.limits import HOPS_MAX
 
 #: The number of neighbors to which each node pushes an update.
 FANOUT: Final = 4
@@ -77,11 +77,7 @@ URGENT_KEYS: Final = frozenset(
     }
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD, ApplicationState.JOB_RUNS})
-#: Upper estimates of the encoded size of a user event without its texts, and of the tag and length of one text.
-_EVENT_OVERHEAD_BYTES: Final = 64
-_TEXT_OVERHEAD_BYTES: Final = 4
 
-_T = TypeVar("_T")
 Update = str | UserEvent
 """The subject of a rumour: an endpoint whose application states or verdict changed, or a user event."""
 
@@ -240,7 +236,7 @@ class Rumours:
             self._next_message_at = now + FANOUT / PUSHES_PER_SECOND_MAX
         elif now >= self._next_message_at - TIMER_TOLERANCE_SECONDS:
             rumours, self._queue = self._queue, {}
-            for event in take_batch(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours)):
+            for event in list(islice(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours))):
                 rumours[event] = self._user_event_queue.pop(event)
             effects = self._push(rumours)
             self._next_message_at = now + BATCH_SECONDS + BATCH_SECONDS_PER_POINT * self._health.score
@@ -285,26 +281,6 @@ class Rumours:
                 )
                 effects.append(Send(peer, message))
         return effects
-
-
-def take_batch(items: Iterable[_T], count_max: int) -> list[_T]:
-    """Return the first ``items`` that fit into one message. Only user events count toward its size."""
-    batch: list[_T] = []
-    size_bytes = 0
-    for item in islice(items, count_max):
-        size_bytes += _measure_event(item) if isinstance(item, UserEvent) else 0
-        if size_bytes > USER_EVENTS_BYTES_MAX:
-            break
-        batch.append(item)
-    return batch
-
-
-def _measure_event(event: UserEvent) -> int:
-    """Return an upper estimate of the encoded size of ``event`` in bytes."""
-    texts = [event.endpoint, event.name]
-    if event.proof is not None:
-        texts += (event.proof.host_id, event.proof.certificate, event.proof.signature)
-    return _EVENT_OVERHEAD_BYTES + len(event.payload) + sum(_TEXT_OVERHEAD_BYTES + len(text.encode()) for text in texts)
 
 
 def _add_rumour(rumours: dict[Any, _Rumour], update: Update, rumour: _Rumour) -> None:

@@ -8,7 +8,6 @@ These invariants hold:
 1. No node accepts a user event twice while it runs (see ``replay``).
 2. The Lamport time of a new event is higher than that of every event this node has seen (Lamport, 1978), except
    for times that no clock can have reached by counting.
-3. With signatures, an event changes nothing until its origin's signature is verified.
 
 Source: Serf's user events.
 """
@@ -21,14 +20,12 @@ from gossiper.core.dissemination.handover import Handover
 from gossiper.core.dissemination.replay import ReplayWindows
 from gossiper.core.dissemination.rumours import Rumours
 from gossiper.core.effects import Effect, Notify
-from gossiper.core.messages import EventVerification, Rumour, UserEvent
+from gossiper.core.messages import Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.errors import PublishError
 from gossiper.limits import (
     GENERATION_AHEAD_SECONDS_MAX,
-    HOPS_MAX,
     LAMPORT_TIMES_PER_SECOND_MAX,
-    USER_EVENT_LIFETIME_SECONDS,
     USER_EVENT_NAME_BYTES_MAX,
     USER_EVENT_PAYLOAD_BYTES_MAX,
 )
@@ -40,8 +37,6 @@ class UserEvents:
     def __init__(self, state: ClusterState, rumours: Rumours, handover: Handover) -> None:
         self.lamport_time = 0
         """The highest Lamport time that this node has seen."""
-        self.last_rejection = ""
-        """The origin and the error of the last event that was rejected as forged or expired. The engine resets it."""
         self._state = state
         self._rumours = rumours
         self._handover = handover
@@ -63,24 +58,22 @@ class UserEvents:
         """
         _check_sizes(event)
         self.lamport_time += 1
-        event = self._sign(replace(event, generation=self._state.sender.generation, lamport_time=self.lamport_time))
+        event = replace(event, generation=self._state.sender.generation, lamport_time=self.lamport_time)
         return [self._spread(event)]
 
     def handle_rumour(self, message: Rumour) -> list[Effect]:
-        """Deliver the new and authentic user events in ``message``, and queue them for forwarding."""
+        """Deliver the new user events in ``message``, and queue them for forwarding."""
         state, source = self._state, message.sender.endpoint
-        # The hop count is not signed, so a relay must not be able to end an event's spread with it. Its expiry does.
-        hops = message.hops if state.signatures is None else min(message.hops, HOPS_MAX - 1)
         effects: list[Effect] = []
         for event in message.user_events:
             if self._accept(event):
                 time_max = int(state.now.wall * LAMPORT_TIMES_PER_SECOND_MAX)
                 self.lamport_time = max(self.lamport_time, min(event.lamport_time, time_max))
-                effects.append(self._spread(event, source=source, hops=hops))
+                effects.append(self._spread(event, source=source, hops=message.hops))
         return effects
 
     def _accept(self, event: UserEvent) -> bool:
-        """Record a peer's event and return True, unless it is invalid, forged or a duplicate."""
+        """Record a peer's event and return True, unless it is invalid or a duplicate."""
         state = self._state
         generation_max = state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX
         if event.lamport_time > generation_max * LAMPORT_TIMES_PER_SECOND_MAX:
@@ -89,42 +82,16 @@ class UserEvents:
         if event.generation > generation_max:
             state.rejected["invalid_generation"] += 1
             return False
-        if state.signatures is not None and event.proof is not None:
-            age_seconds = USER_EVENT_LIFETIME_SECONDS + (state.now.wall_ms - event.proof.expires_at_ms) / 1000
-            if abs(age_seconds) > USER_EVENT_LIFETIME_SECONDS:
-                state.rejected["expired_event"] += 1
-                self.last_rejection = (
-                    f"{event.endpoint}: its age is {age_seconds:.0f} s, so it is a replay, or the clocks of that node "
-                    f"and this one differ by more than {USER_EVENT_LIFETIME_SECONDS} s"
-                )
-                return False
-        if not self._replay_windows.is_new(event):
+        if event.endpoint == state.endpoint or not self._replay_windows.is_new(event):
             return False
-        verification = EventVerification()
-        if state.signatures is not None:
-            verification = state.signatures.verify_event(event, state.find_holder_id(event.endpoint, event.generation))
-        if verification.error:
-            state.rejected["forged_event"] += 1
-            self.last_rejection = f"{event.endpoint}: {verification.error}"
-            return False
-        if event.endpoint == state.endpoint:
-            return False
-        self._replay_windows.record(event, verification.signer)
+        self._replay_windows.record(event)
         return True
-
-    def _sign(self, event: UserEvent) -> UserEvent:
-        state = self._state
-        if state.signatures is None:
-            return event
-        host_id = state.get_host_id(state.local_slot) or ""
-        expires_at_ms = state.now.wall_ms + 1000 * USER_EVENT_LIFETIME_SECONDS
-        return replace(event, proof=state.signatures.sign_event(event, host_id, expires_at_ms))
 
     def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify:
         """Queue ``event`` for the peers, and return the effect that delivers it to the local application."""
         self._rumours.queue_user_event(event, source=source, hops=hops)
         self._handover.add_event(event, source=source, hops=hops)
-        return Notify(replace(event, proof=None))
+        return Notify(event)
 
 
 def _check_sizes(event: UserEvent) -> None:

@@ -9,7 +9,7 @@ unknown endpoint, or higher generation         request the full state
 same generation, higher states_version         request the values newer than the local states_version
 same generation, lower states_version          send the values newer than the digest's states_version
 lower generation                               send the full state
-quarantined generation, or outdated state      ignore the digest
+quarantined generation                         ignore the digest
 same generation, higher heartbeat or verdict   apply it from the digest
 same generation, lower heartbeat or verdict    send the local digest
 endpoint missing from the digests              send the full state
@@ -124,15 +124,6 @@ def compare_digests(
         pairs = [(digests.endpoints[i], int(digests.generations[i])) for i in requested_indexes.tolist()]
         requested_indexes = requested_indexes[
             [not is_rejected(endpoint, generation, now.monotonic) for endpoint, generation in pairs]
-        ]
-    if state.outdated:
-        requested_indexes = requested_indexes[
-            [
-                not state.is_outdated(
-                    digests.endpoints[i], digests.generations.item(i), digests.states_versions.item(i)
-                )
-                for i in requested_indexes.tolist()
-            ]
         ]
     requests = DigestColumns(
         tuple(digests.endpoints[i] for i in requested_indexes.tolist()),

@@ -252,13 +252,13 @@ class LocalEndpoint:
             return []
         published_effects = self._publish_pending()
         if not self._state.table.has_hidden_values[self._state.local_slot]:
-            return published_effects  # Nothing is deleted, expiring or signed.
+            return published_effects  # Nothing is deleted or expiring.
         expired_keys = self._find_expired_keys()
         version = self.next_version()
         if version is None:
             return published_effects
-        has_purged = self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
-        if expired_keys or self._state.has_new_certificate() or (has_purged and self._state.signatures is not None):
+        self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
+        if expired_keys:
             self._state.publish(dict.fromkeys(expired_keys), version, {})
         return published_effects
 

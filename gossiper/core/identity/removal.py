@@ -36,43 +36,31 @@ REMOVAL_TICK: Final = 1 << 16
 REMOVAL_INTERVAL_MS: Final = INTERVAL_MS_MIN
 
 
-class RemovalTarget(NamedTuple):
-    """The member that a removal would affect. With TLS, an operator's order must name exactly these fields."""
+class _Target(NamedTuple):
+    """The member that a removal affects."""
 
     host_id: str
     """The full host id, or an empty string if this node knows none for the endpoint."""
     endpoint: str
     """The ``host:port`` of the member."""
     generation: int
-    """The member's last known generation. For an unknown endpoint, it is just below the current time."""
+    """The member's last known generation. If none is known, it is just below the current time."""
     replaces: str
     """The member's REPLACES value, or an empty string. The nodes that it lists must stay replaced."""
 
 
-def find_target_by_host_id(state: ClusterState, host_id: str) -> RemovalTarget:
-    """Return the member with ``host_id``, which may have been dead since before a full cluster restart.
-
-    Raises:
-        LifecycleError: If the member is unknown.
-    """
-    saved_peer = state.saved_peers.find_by_host_id(host_id)
-    endpoint = state.find_endpoint(host_id) or (None if saved_peer is None else saved_peer.endpoint)
-    if endpoint is None or endpoint not in state.table:
-        raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
-    return find_target_by_endpoint(state, endpoint)
-
-
-def find_target_by_endpoint(state: ClusterState, endpoint: str) -> RemovalTarget:
-    """Return the member at ``endpoint``, which may be unknown."""
-    slot, saved_peer = state.table.find_slot(endpoint), state.saved_peers.get(endpoint)
-    if slot is not None and saved_peer is not None:
-        return RemovalTarget(saved_peer.host_id, endpoint, saved_peer.generation, "")
-    if slot is None or not state.table.generation[slot]:
+def _describe_target(state: ClusterState, slot: int) -> _Target:
+    """Return the member in ``slot``, which may have been dead since before a full cluster restart."""
+    endpoint = state.table.get_endpoint(slot)
+    saved_peer = state.saved_peers.get(endpoint)
+    if saved_peer is not None:
+        return _Target(saved_peer.host_id, endpoint, saved_peer.generation, "")
+    if not state.table.generation[slot]:
         # Its generations are unknown, but the current time is higher than that of any earlier start.
-        return RemovalTarget("", endpoint, int(state.now.wall) - REMOVAL_STEP, "")
+        return _Target("", endpoint, int(state.now.wall) - REMOVAL_STEP, "")
     view = state.get_view(slot)
     replaces = view.get(ApplicationState.REPLACES) if view.status in JOINED_STATUSES else None
-    return RemovalTarget(view.host_id or "", endpoint, view.generation, replaces or "")
+    return _Target(view.host_id or "", endpoint, view.generation, replaces or "")
 
 
 def build_removal(state: ClusterState, host_id: str) -> EndpointState:
@@ -82,9 +70,12 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
         LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
     """
     status = format_removed_status(host_id, state.now.wall)
-    target = find_target_by_host_id(state, host_id)
-    endpoint, slot = target.endpoint, state.table.find_slot(target.endpoint)
-    assert slot is not None  # noqa: S101 - the target was just found in the table
+    saved_peer = state.saved_peers.find_by_host_id(host_id)
+    endpoint = state.find_endpoint(host_id) or (None if saved_peer is None else saved_peer.endpoint)
+    slot = None if endpoint is None else state.table.find_slot(endpoint)
+    if slot is None:
+        raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+    target = _describe_target(state, slot)
     if not state.table.generation[slot]:
         _check_startup_grace(state, slot)
         return _build_next_generation(state, target, status)
@@ -106,25 +97,27 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
     return _build_next_generation(state, target, status)
 
 
-def build_assassination(
-    state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool, order: str = ""
-) -> EndpointState:
+def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
     """Return a new generation that marks the node at ``endpoint`` as having left.
 
-    Local pauses recorded in ``health`` do not count toward the endpoint's silence. With TLS, ``order`` supplies
-    the generation of an unknown endpoint, because the clock has advanced since the operator looked it up.
+    Local pauses recorded in ``health`` do not count toward the endpoint's silence.
 
     Raises:
-        LifecycleError: If the endpoint is the local node, has already left or been removed, or may still be sending
-            heartbeats and ``force`` is not set.
+        LifecycleError: If the endpoint is unknown, is the local node, has already left or been removed, or may still be
+            sending heartbeats and ``force`` is not set.
     """
     now, status = state.now, format_left_status(state.now.wall)
-    slot, target = state.table.find_slot(endpoint), find_target_by_endpoint(state, endpoint)
-    if slot is None or not state.table.generation[slot]:
-        if slot is not None and not force:
+    slot = state.table.find_slot(endpoint)
+    # Otherwise a mistyped address is reported as removed, while the intended member stays.
+    if slot is None:
+        raise LifecycleError(
+            f"cannot assassinate {endpoint}: it is unknown to gossip on this node; check the address with "
+            "'nodetool status', and use 'nodetool removenode' if it is listed there"
+        )
+    target = _describe_target(state, slot)
+    if not state.table.generation[slot]:
+        if not force:
             _check_startup_grace(state, slot)
-        if not target.host_id and state.signatures is not None:
-            target = target._replace(generation=state.signatures.read_order_generation(order) or target.generation)
         return _build_next_generation(state, target, status)
     _check_removable(state, slot)
     received_at = float(state.table.received_at[slot])
@@ -167,7 +160,7 @@ def _check_startup_grace(state: ClusterState, slot: int) -> None:
         )
 
 
-def _build_next_generation(state: ClusterState, target: RemovalTarget, status: str) -> EndpointState:
+def _build_next_generation(state: ClusterState, target: _Target, status: str) -> EndpointState:
     """Build the state that records a removal, in the generation after the target's last known one."""
     endpoint, generation = target.endpoint, target.generation + REMOVAL_STEP
     if generation > state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:

@@ -19,7 +19,6 @@ from typing import Final
 from gossiper.core.application_states import (
     GONE_STATUSES,
     JOINED_STATUSES,
-    PROOF_KEYS,
     STOPPED_STATUSES,
     ApplicationState,
     ReplacedNode,
@@ -27,7 +26,6 @@ from gossiper.core.application_states import (
     parse_replaces,
     parse_status,
 )
-from gossiper.core.endpoints import parse_endpoint
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     SHADOW_GENERATION,
@@ -36,7 +34,6 @@ from gossiper.core.messages import (
     GossipDigestAck,
     GossipDigestSyn,
     Sender,
-    Signatures,
 )
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.roles import merge_job_runs
@@ -86,7 +83,6 @@ class ShadowConfig:
     rejoin: bool = False
     """Whether this node may rejoin after it has left or was removed."""
     timeout_seconds: float = 30.0
-    signatures: Signatures | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,8 +309,6 @@ class ShadowRound:
     def _merge_state(self, state: EndpointState, now: Now) -> None:
         is_saved_peer = state.heartbeat == PLACEHOLDER_HEARTBEAT
         peers = self._saved_peers if is_saved_peer else self._peers
-        if is_saved_peer:  # It is not signed, so it must not pass on values such as JOB_RUNS.
-            state = replace(state, values=tuple(pair for pair in state.values if pair[0] == ApplicationState.HOST_ID))
         known_node = peers.get(state.endpoint)
         if len(peers) >= ENDPOINTS_MAX if known_node is None else state.generation < known_node.state.generation:
             return
@@ -324,10 +318,6 @@ class ShadowRound:
             state = replace(
                 full_state, heartbeat=max(state.heartbeat, known_node.state.heartbeat)
             )  # ACKs may arrive late.
-        # A member whose certificate was revoked or has expired still counts, and can be replaced.
-        signatures = self.config.signatures
-        if signatures is not None and not is_saved_peer and signatures.find_error(state, historical=True):
-            return
         if known_node is None or (state.generation > known_node.state.generation and not is_saved_peer):
             peers[state.endpoint] = _ReportedNode(state, now.monotonic, state.heartbeat, now.monotonic)
         else:
@@ -515,8 +505,7 @@ class ShadowRound:
             # The replacement happened in an earlier start, and the setting was left in place.
             return self._join_unless_taken(now)
         if old_node is None:
-            advice = ", or its state is signed under a CA that is no longer in ca.crt" if config.signatures else ""
-            raise JoinError(f"cannot replace {target}: the cluster does not know it{advice}")
+            raise JoinError(f"cannot replace {target}: the cluster does not know it")
         if old_node.is_gone:
             raise JoinError(
                 f"cannot replace {target}: it is already gone (status {old_node.status}); join as a new node"
@@ -527,12 +516,6 @@ class ShadowRound:
             )
         if old_node.host_id is None:
             raise JoinError(f"cannot replace {target}: no peer knows the host id of {old_node.state.endpoint}")
-        replaced_node = ReplacedNode(old_node.host_id, old_node.state.generation)
-        if config.signatures is not None and not config.signatures.filter_replaces(config.host_id, [replaced_node]):
-            raise JoinError(
-                f"cannot replace {target}: the certificate of this node may not use its host id; issue one with "
-                f"`gossiper tls node {parse_endpoint(config.endpoint)[0]} --host-id {old_node.host_id}`"
-            )
         if self._may_be_alive(old_node, now):
             return None
         if config.replace_needs_majority and not self._has_live_majority(
@@ -540,10 +523,6 @@ class ShadowRound:
         ):
             return None
         return self._join_unless_taken(now, replaces=old_node)
-
-    def list_published_values(self, key: str) -> list[str]:
-        """Return the values of ``key`` in the states that peers have reported."""
-        return [value for peer in self._peers.values() if (value := peer.state.get(key))]
 
     def _has_live_majority(self, target: str, peers: Iterable[_ReportedNode], now: Now) -> bool:
         """Return True if most members are alive, or False if it is too early to tell.
@@ -613,7 +592,7 @@ class ShadowRound:
             previous_values={
                 key: value.value
                 for key, value in last_values
-                if not value.deleted and not 0 < value.expires_at_ms <= now.wall_ms and key not in PROOF_KEYS
+                if not value.deleted and not 0 < value.expires_at_ms <= now.wall_ms
             },
             replaces=self._build_replaces(replaces),
             job_runs=merge_job_runs(
@@ -656,8 +635,6 @@ class ShadowRound:
         for peer in superseded_nodes:
             if peer.status in JOINED_STATUSES:
                 replaced_nodes += parse_replaces(peer.state.get(ApplicationState.REPLACES))
-        if config.signatures is not None:
-            replaced_nodes = list(config.signatures.filter_replaces(config.host_id, replaced_nodes))
         return format_replaces(node for node in replaced_nodes if node.host_id != config.host_id)
 
     # -- clock skew --------------------------------------------------------------------------------------------------

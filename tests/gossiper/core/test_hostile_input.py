@@ -7,18 +7,20 @@ from copy import deepcopy
 from dataclasses import replace
 
 import pytest
-from certificates import Authority, Signatures
 from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.application_states import format_left_status, format_removed_status
-from gossiper.core.effects import RequestReceived, SendReply, Stop, Warn
+from gossiper.core.effects import CandidacyRequested, Publish, ReplyReceived, RequestReceived, SendReply, Stop
 from gossiper.core.messages import (
     DigestColumns,
     EndpointState,
     GossipDigestAck,
     GossipDigestSyn,
+    IndirectEchoRequest,
     Rumour,
     Sender,
+    SilentMember,
+    Suspicion,
     VersionedValue,
 )
 from gossiper.core.state import JOINING_SILENCE_INTERVALS
@@ -26,7 +28,6 @@ from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
 from gossiper.member.reports import build_failure_detector_report
-from peerkit.tls.identity import Identity
 
 A, B, C, D = (f"10.0.0.{number}:7000" for number in range(4))
 ATTACKER = "10.6.6.6:7000"
@@ -108,10 +109,6 @@ FORGERIES: dict[str, Callable[[Cluster, str], EndpointState]] = {
 }
 
 
-#: Heartbeats and generation rejections are not signed. The victim recovers by moving to its next generation.
-UNSIGNED_FORGERIES = {"rejected", "rejected permanently", "future heartbeat"}
-
-
 def is_healthy(cluster: Cluster, size: int) -> bool:
     """Return whether all members see each other as alive and serving, with the correct host ids."""
     members = list(cluster.engines)[:size]
@@ -151,53 +148,6 @@ def test_forged_state_of_live_member_is_corrected_within_seconds(
     cluster.run(RECOVERY_ROUNDS)
     assert not [effect.reason for effect in cluster.effects if isinstance(effect, Stop)]
     assert is_healthy(cluster, 4), {observer: cluster.get_view(observer) for observer in cluster.engines}
-
-
-@pytest.fixture(scope="module")
-def signing_cluster(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
-    """Return a cluster of four members that sign their states with certificates."""
-    cluster, authority = Cluster(0), Authority(tmp_path_factory.mktemp("tls"), "test")
-    for member in (A, B, C, D):
-        host = member.partition(":")[0]
-        cluster.add(member, signatures=Signatures(authority.issue(host, host=host, host_id=f"host-{member}")))
-    cluster.run(5)
-    assert is_healthy(cluster, 4)
-    return cluster
-
-
-def sign_as_attacker(cluster: Cluster, forged_state: EndpointState) -> EndpointState:
-    signatures = cluster.engines[D].state.signatures
-    assert signatures is not None
-    return signatures.sign(forged_state)
-
-
-def attach_old_signature(cluster: Cluster, forged_state: EndpointState) -> EndpointState:
-    """Attach the victim's certificate and a genuine signature of the values that the victim published."""
-    states = cluster.engines[C].state.table.states[cluster.engines[C].state.local_slot]
-    proof = {key: replace(states[key], version=forged_state.states_version) for key in ("CERTIFICATE", "SIGNATURE")}
-    return replace(forged_state, values=(*forged_state.values, *proof.items()))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("sign", [lambda _, forged_state: forged_state, sign_as_attacker, attach_old_signature])
-@pytest.mark.parametrize("forgery", sorted(set(FORGERIES) - UNSIGNED_FORGERIES))
-def test_member_cannot_forge_signed_state_of_another(
-    signing_cluster: Cluster, forgery: str, sign: Callable[[Cluster, EndpointState], EndpointState]
-) -> None:
-    cluster = deepcopy(signing_cluster)
-    forged_state = sign(cluster, FORGERIES[forgery](cluster, C))
-    cluster.effects.clear()
-    before = {observer: cluster.get_view(observer) for observer in cluster.engines}
-    identity = Identity("test", "node", f"host-{D}", (), f"spiffe://test/node/host-{D}", "")
-    sender = replace(cluster.engines[D].state.sender, identity=identity)
-    for target in (A, B, C):
-        cluster.dispatch(target, RequestReceived(Rumour(sender, (forged_state,))))
-    assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
-    warnings = [effect.text for effect in cluster.effects if isinstance(effect, Warn) and identity.uri in effect.text]
-    # A delta that follows a gap may just be out of order, so it causes a request instead of a warning.
-    assert len(warnings) == (0 if "gap" in forgery or forgery == "not serving" else 3), cluster.effects
-    cluster.run(RECOVERY_ROUNDS)
-    assert {observer: cluster.get_view(observer) for observer in cluster.engines} == before
 
 
 @pytest.mark.slow
@@ -271,3 +221,41 @@ def test_failure_detector_report_omits_removed_endpoint() -> None:
     assert C in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
     engine.state.table.remove(C)
     assert C not in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
+
+
+def test_ack_cannot_acknowledge_values_in_the_name_of_another_member() -> None:
+    cluster = make_converged_cluster(3, uses_monitors=True)
+    cluster.isolate(C)
+    engine, empty = cluster.engines[A], DigestColumns.empty()
+    cluster.dispatch(A, Publish({"key": "value"}, ticket=1))
+    syn = GossipDigestSyn(engine.state.sender, cluster.now.wall_ms, engine.state.table.build_digests())
+    ack = GossipDigestAck(cluster.engines[C].state.sender, syn.as_of_ms, empty, empty, ())
+    cluster.dispatch(A, ReplyReceived(B, syn, ack))
+    assert C in engine.split_peers_by_ack(engine.local.states_version)[1]
+
+
+def test_forged_admission_revives_a_dead_leader_until_it_is_convicted_again() -> None:
+    cluster = make_converged_cluster(4, uses_monitors=True)
+    cluster.dispatch(C, CandidacyRequested("backup"))
+    cluster.run(15)
+    victim = cluster.engines[C].state
+    state = replace(victim.table.build_state(victim.local_slot, 0), verdict=101)
+    cluster.kill(C)
+    cluster.run(8)
+    assert not cluster.engines[A].leadership.leaders
+    cluster.dispatch(A, RequestReceived(Rumour(cluster.engines[D].state.sender, (state,))))
+    assert cluster.engines[A].leadership.leaders["backup"].endpoint == C
+    cluster.run(RECOVERY_ROUNDS)
+    assert cluster.get_liveness(C) == {"down"}
+    assert not cluster.engines[A].leadership.leaders
+
+
+def test_false_votes_and_probe_requests_do_not_convict_a_reachable_member() -> None:
+    cluster = make_converged_cluster(4, uses_monitors=True)
+    sender, suspects = cluster.engines[D].state.sender, (SilentMember(C, cluster.engines[C].generation, 10**6),)
+    for _ in range(RECOVERY_ROUNDS):
+        for target in A, B:
+            cluster.dispatch(target, RequestReceived(IndirectEchoRequest(sender, suspects)))
+            cluster.dispatch(target, RequestReceived(Suspicion(sender, suspects)))
+        cluster.run(1)
+    assert not cluster.get_convictions()

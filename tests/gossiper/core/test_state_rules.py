@@ -233,7 +233,7 @@ def test_an_expired_value_is_reported_once(node: StateDriver) -> None:
 
 
 def test_values_that_expire_a_millisecond_apart_are_each_reported_once() -> None:
-    node = StateDriver(signatures=FakeSignatures())
+    node = StateDriver()
     node.state.publish({"a": "x", "b": "x"}, 10, {"a": START.wall_ms + 1000, "b": START.wall_ms + 1001})
     node.state.drain_events()
     for key in "ab":
@@ -426,101 +426,6 @@ def test_each_eviction_makes_room_for_one_new_endpoint(node: StateDriver, monkey
 def test_a_known_endpoint_is_allowed_outside_the_networks() -> None:
     state = StateDriver(networks=Networks(["127.0.1.0/24"])).state
     assert (state.is_allowed(LOCAL), state.is_allowed(A)) == (True, False)
-
-
-# -- signatures --------------------------------------------------------------------------------------------------------
-
-
-class FakeSignatures:
-    """A signer that accepts every state without the key `forged` and records what it verified."""
-
-    def __init__(self) -> None:
-        self.certificate = "first"
-        self.verified: list[EndpointState] = []
-
-    def sign(self, full_state: EndpointState) -> EndpointState:
-        proof = ("CERTIFICATE", VersionedValue(full_state.states_version, self.certificate))
-        return replace(full_state, values=(*full_state.values, proof))
-
-    def find_error(self, full_state: EndpointState, _incumbent: object = None, *, historical: bool = False) -> str:
-        if not historical:
-            self.verified.append(full_state)
-        return "bad_signature" if full_state.get("forged") else ""
-
-
-def test_a_value_beyond_the_signed_version_is_not_recorded_as_a_claim() -> None:
-    node = StateDriver(signatures=FakeSignatures())
-    node.state.publish({"HOST_ID": "local"}, 10, {})
-    node.state.apply([replace(node.export(LOCAL), values=(("HOST_ID", VersionedValue(11, "other")),))], A)
-    assert not node.state.claims
-
-
-def test_an_address_is_free_only_in_a_later_generation_of_a_member_that_is_down(node: StateDriver) -> None:
-    assert node.state.find_holder_id(A, GENERATION) is None
-    slot = node.add_member(HOST_ID="a")
-    assert [node.state.find_holder_id(A, GENERATION + step) for step in (-1, 0, 1)] == ["a", "a", "a"]
-    node.state.mark_dead(slot, "convicted")
-    assert [node.state.find_holder_id(A, GENERATION + step) for step in (-1, 0, 1)] == ["a", "a", None]
-
-
-@pytest.mark.parametrize(
-    ("fields", "verified_keys"),
-    [
-        ({"states_version": 20, "from_version": 10}, [{"old", "new"}]),
-        ({"states_version": 20, "from_version": 11}, []),
-        ({"states_version": 20, "generation": GENERATION - 1}, []),
-        ({"states_version": 20, "generation": GENERATION + 2}, [{"new"}]),
-        ({"states_version": 20, "generation": GENERATION + 2, "from_version": 1}, []),
-        ({"states_version": 20, "endpoint": B, "from_version": 1}, []),
-    ],
-)
-def test_the_merged_state_is_verified(fields: dict[str, Any], verified_keys: list[set[str]]) -> None:
-    signatures = FakeSignatures()
-    node = StateDriver(signatures=signatures)
-    node.apply(A, {"old": "x"})
-    assert node.state.apply([replace(build_delta(A, {"new": "x"}, 20), **fields)], A) == len(verified_keys)
-    assert [set(dict(state.values)) for state in signatures.verified[1:]] == verified_keys
-    assert all(state.from_version == 0 for state in signatures.verified)
-    assert not +node.state.rejected
-
-
-def test_a_heartbeat_needs_no_signature_but_an_empty_generation_does() -> None:
-    signatures = FakeSignatures()
-    node = StateDriver(signatures=signatures)
-    node.apply(A, {"key": "x"})
-    node.apply(A, from_version=10, heartbeat=HEARTBEAT + 1)
-    assert (node.view().heartbeat, len(signatures.verified)) == (HEARTBEAT + 1, 1)
-    node.apply(A, version=0, generation=GENERATION + 2)
-    assert len(signatures.verified) == 2
-
-
-def test_forgeries_are_rejected_and_their_verification_is_limited() -> None:
-    signatures = FakeSignatures()
-    node = StateDriver(signatures=signatures)
-    limit = state_module.FORGERIES_PER_MESSAGE_MAX
-    assert node.state.apply([build_delta(A, {"forged": "x"})] * (limit + 2), B) == 0
-    assert (dict(node.state.rejected), len(signatures.verified), len(node.table)) == ({"forged": limit + 2}, limit, 1)
-    assert "bad_signature" in node.state.last_forgery
-
-
-def test_a_renewed_certificate_is_detected_until_it_is_published(node: StateDriver) -> None:
-    node.state.publish({"CERTIFICATE": "x"}, 10, {})
-    assert not node.state.has_new_certificate()
-    signatures = FakeSignatures()
-    node = StateDriver(signatures=signatures)
-    assert not node.state.has_new_certificate()
-    node.state.publish({"key": "x"}, 1, {})
-    node.state.publish({}, 10, {})
-    assert (node.state.has_new_certificate(), node.view(LOCAL).get("key")) == (False, "x")
-    signatures.certificate = "second"
-    assert node.state.has_new_certificate()
-
-
-def test_an_unknown_endpoint_in_generation_zero_is_verified() -> None:
-    node = StateDriver(signatures=FakeSignatures())
-    assert node.state.last_forgery == ""
-    assert node.apply(A, {"forged": "x"}, generation=0) == 0
-    assert dict(node.state.rejected) == {"forged": 1}
 
 
 # -- restarts and departures -------------------------------------------------------------------------------------------

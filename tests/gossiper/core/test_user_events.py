@@ -13,8 +13,8 @@ from engine_cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossiper import AsyncGossiper, NotRunningError, PublishError, UserEvent
-from gossiper.core.dissemination.replay import REPLAY_WINDOW, ReplayWindows
+from gossiper import AsyncGossiper, NotRunningError, PublishError, UserEvent, limits
+from gossiper.core.dissemination.replay import ORIGINS_MAX, REPLAY_WINDOW, ReplayWindows
 from gossiper.core.dissemination.rumours import QUEUED_USER_EVENTS_MAX
 from gossiper.core.effects import (
     Broadcast,
@@ -26,6 +26,7 @@ from gossiper.core.effects import (
 from gossiper.core.messages import Rumour, Sender
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
+from gossiper.wire import codec
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 
@@ -47,6 +48,33 @@ def broadcast(cluster: Cluster, endpoint: str, name: str) -> UserEvent:
 
 
 # -- at-most-once delivery --------------------------------------------------------------------------------------------
+
+
+def test_least_recent_origin_loses_its_replay_window() -> None:
+    windows = ReplayWindows()
+    events = [UserEvent(f"127.0.0.1:{port}", "x", b"", 1, 1) for port in range(ORIGINS_MAX + 1)]
+    for event in (*events[:-1], events[0], events[-1]):
+        windows.record(event)
+    assert [event for event in events if windows.is_new(event)] == [events[1]]
+
+
+def test_peer_cannot_push_a_lamport_clock_to_where_its_events_are_rejected() -> None:
+    cluster = make_converged_cluster(3)
+    highest_time = int(cluster.now.wall + limits.GENERATION_AHEAD_SECONDS_MAX) * limits.LAMPORT_TIMES_PER_SECOND_MAX
+    event = UserEvent(D, "high", b"", 5, highest_time)
+    cluster.dispatch(B, RequestReceived(Rumour(cluster.engines[C].state.sender, (), user_events=(event,))))
+    assert get_received_events(cluster, B) == [event]
+    genuine_event = broadcast(cluster, B, "genuine")
+    assert genuine_event.lamport_time < highest_time - 10**10  # Slower clocks accept it too.
+    cluster.advance_time(0.5)
+    assert genuine_event in get_received_events(cluster, A)
+
+
+def test_largest_events_fit_into_one_message_with_the_states() -> None:
+    name, payload = "n" * limits.USER_EVENT_NAME_BYTES_MAX, b"p" * limits.USER_EVENT_PAYLOAD_BYTES_MAX
+    events = (UserEvent(A, name, payload, 2**40, 2**60),) * limits.USER_EVENTS_PER_MESSAGE_MAX
+    data = codec.encode(Rumour(Sender("test", 2, A, 5), (), user_events=events))
+    assert len(data) + limits.STATES_BYTES_MAX < limits.MESSAGE_BYTES_MAX
 
 
 @settings(max_examples=scale_for_soak(25), deadline=None)

@@ -41,7 +41,7 @@ FLAG = Kind(True, ("false", 0, 1))
 SECONDS = Kind(1, (*NOT_NUMBERS, None), (math.nan, -1, -math.inf, -(10**400)))
 FUNCTION = Kind(do_nothing, (None, "f", 42))
 KINDS = {
-    **dict.fromkeys(("key", "key_prefix", "status", "order"), TEXT),
+    **dict.fromkeys(("key", "key_prefix", "status"), TEXT),
     **dict.fromkeys(("name", "role"), NAME),
     **dict.fromkeys(("serving", "alive", "force", "cut"), FLAG),
     **dict.fromkeys(("timeout_seconds", "within_seconds", "interval_seconds"), SECONDS),

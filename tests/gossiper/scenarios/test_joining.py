@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from members import DROP_FAULT, Members, adapt_host_id, cluster_of, delay_by, fault_on_link
+from members import DROP_FAULT, Members, cluster_of, delay_by, fault_on_link
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
@@ -40,7 +40,7 @@ async def test_rejected_node_is_invisible_to_members(
 @cluster_of(1)
 async def test_host_id_is_case_insensitive(cluster: Members) -> None:
     host_id = "aabbccdd-0000-4000-8000-0000000000ee"
-    assert (await cluster.start_node(host_id=host_id.upper())).host_id == adapt_host_id(host_id)
+    assert (await cluster.start_node(host_id=host_id.upper())).host_id == host_id
 
 
 @pytest.mark.parametrize("size", [2, 5])
@@ -219,10 +219,13 @@ async def test_new_node_can_reuse_former_address_of_member(cluster: Members, sce
 
 
 @cluster_of(2)
-async def test_unknown_endpoint_can_be_assassinated(cluster: Members) -> None:
+async def test_only_a_known_endpoint_can_be_assassinated(cluster: Members) -> None:
     a, b = cluster.nodes
-    a.assassinate(NEW_ENDPOINT)
-    await cluster.wait_for_view(NEW_ENDPOINT, "LEFT")
+    with pytest.raises(LifecycleError, match="unknown"):
+        a.assassinate(NEW_ENDPOINT, force=True)
+    await cluster.crash(b)
+    a.assassinate(b.endpoint, force=True)
+    await cluster.wait_for_view(b, "LEFT", by=[a])
     for clock in cluster.clocks.values():
         clock.jump_wall(GONE_EXPIRE_SECONDS)
-    await cluster.wait_for_view(NEW_ENDPOINT, "missing", by=[a, b])
+    await cluster.wait_for_view(b, "missing", by=[a])

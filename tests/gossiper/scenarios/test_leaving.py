@@ -6,14 +6,14 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from members import Members, adapt_host_id, cluster_of
+from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, NotRunningError
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
 from gossiper.member.persistence import PEERS_FILE_NAME
 
 NEW_ENDPOINT = "10.0.0.9:7000"
-NEW_HOST_ID = adapt_host_id("00000000-0000-4000-8000-000000000009")
+NEW_HOST_ID = "00000000-0000-4000-8000-000000000009"
 
 
 async def start_replacement(

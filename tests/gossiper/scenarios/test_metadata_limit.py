@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-import members
 import pytest
 from members import Members, cluster_of
 
@@ -19,14 +18,6 @@ NEWCOMER = "10.0.0.99:7000"
 MEMBER_COUNT = STATES_BYTES_MAX // METADATA_BYTES_MAX + 2
 
 
-@pytest.fixture(params=[False, True], ids=["plain", "signed"])
-def _with_and_without_tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "WITH_TLS", request.param)
-
-
-both_modes = pytest.mark.usefixtures("_with_and_without_tls")
-
-
 def get_values(observer: AsyncGossiper, subject: AsyncGossiper, prefix: str) -> Mapping[str, str]:
     """Return the values of ``subject`` that ``observer`` sees under ``prefix``."""
     view = observer.member(subject.endpoint)
@@ -34,7 +25,7 @@ def get_values(observer: AsyncGossiper, subject: AsyncGossiper, prefix: str) -> 
 
 
 def assert_nothing_was_rejected(cluster: Members) -> None:
-    """Assert that no member saw an invalid signature or a message beyond the limits."""
+    """Assert that no member saw a message beyond the limits."""
     for member in cluster.nodes:
         assert "gossiper_refused" not in "".join(
             sample.name
@@ -71,7 +62,6 @@ async def test_one_byte_above_the_limit_is_rejected_and_changes_nothing(cluster:
     await owner.publish({"a": None, "b": "234"})
 
 
-@both_modes
 @cluster_of(2)
 async def test_member_at_every_limit_still_leads_and_drains(cluster: Members) -> None:
     owner, reader = cluster.nodes
@@ -94,7 +84,6 @@ async def test_member_at_every_limit_still_leads_and_drains(cluster: Members) ->
     assert_nothing_was_rejected(cluster)
 
 
-@both_modes
 @cluster_of(2)
 async def test_tombstones_give_way_to_the_size_limit(cluster: Members) -> None:
     owner, _ = cluster.nodes
@@ -135,7 +124,6 @@ async def test_newcomer_joins_members_with_full_metadata(cluster: Members, bytes
 
 
 @pytest.mark.slow
-@both_modes
 @pytest.mark.parametrize("ttl_seconds", [None, 2.0])
 @cluster_of(3)
 async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition(
@@ -162,7 +150,6 @@ async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition
     assert_nothing_was_rejected(cluster)
 
 
-@both_modes
 @cluster_of(2)
 async def test_expired_value_frees_its_space_before_the_next_round(cluster: Members) -> None:
     owner, observer = cluster.nodes

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from members import DROP_FAULT, WITH_TLS, Members, adapt_host_id, cluster_of, delay_by, duplicate_after, fault_on_link
+from members import DROP_FAULT, Members, cluster_of, delay_by, duplicate_after, fault_on_link
 
 from gossiper import GossipError, LifecycleError
 from gossiper.core.messages import GossipDigestAck2
@@ -14,7 +14,7 @@ from gossiper.testing import MemoryCluster, run
 
 DAY_SECONDS = 86_400.0
 NEW_ENDPOINT = "10.0.0.8:7000"
-NEW_HOST_ID = adapt_host_id("00000000-0000-4000-8000-000000000008")
+NEW_HOST_ID = "00000000-0000-4000-8000-000000000008"
 CRASH_AND_RESTART_EVENTS = ["joined", "alive", "dead: convicted", "restarted", "alive"]
 
 
@@ -192,7 +192,7 @@ async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Membe
     corrupt_state = replace(true_state, heartbeat=heartbeat, states_version=heartbeat * 16)
     await sender_node._runner.transport.send(receiver.endpoint, GossipDigestAck2(state.sender, (corrupt_state,)), 1.0)
     await asyncio.sleep(30)
-    assert target.generation > generation or WITH_TLS, "a new generation is needed unless TLS rejects the forgery"
+    assert target.generation > generation
     await target.publish({"key": "new"})
     await cluster.converged()
 

@@ -58,7 +58,6 @@ async def test_members_with_certificates_discover_each_other(authority: Authorit
         AsyncGossiper(make_config(authority.issue("b"), a)) as b,
     ):
         await wait_until(lambda: count_alive(a) == count_alive(b) == 2)
-        assert Tls(authority.directory / "b").identity.can_use_host_id(b.host_id)
         seconds_left = next(s.value for s in a.metrics.samples() if s.name == "gossiper_certificate_seconds_left")
         assert 29 * 86_400 < seconds_left < 30 * 86_400
 
@@ -85,7 +84,7 @@ async def send_echo(target: str, certificate: grpc.ChannelCredentials | None, se
         return "answered"
 
 
-async def test_missing_certificate_and_impersonation_are_rejected(
+async def test_missing_certificate_and_wrong_role_are_rejected(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     foreign = make_credentials(Authority(tmp_path / "foreign").issue("b"), authority.directory)
@@ -104,24 +103,14 @@ async def test_missing_certificate_and_impersonation_are_rejected(
             make_credentials(authority.issue("old", days=-0.01)),
         ):
             assert (await send_echo(a.endpoint, bad_credentials, *claimed_sender)).startswith("UNAVAILABLE")
-        # These certificates pass the handshake but are not authorized to act as this sender.
-        for name, role, host, reason in (
-            ("web", "client", "127.0.0.1", "/client/web"),
-            ("eve", "node", "10.0.0.9", "wrong_sender"),
-            ("c", "node", "127.0.0.1", "wrong_sender"),
-        ):
-            tls = authority.issue(name, role, host=host)
-            outcome = await send_echo(a.endpoint, make_credentials(tls), *claimed_sender)
-            assert outcome.startswith("PERMISSION_DENIED")
-            assert reason in outcome
-            assert Tls(tls).identity.name in caplog.text  # The rejecting node logs the caller's identity.
-        assert a.metrics.value("gossiper_refused_total", reason="wrong_sender") == 2
-        # No member uses this endpoint, so only the hosts in the certificate rule it out.
-        other_host = make_credentials(authority.directory / "eve")
-        assert "wrong_sender" in await send_echo(a.endpoint, other_host, "127.0.0.1:9", b.generation)
+        # This certificate passes the handshake, but has the wrong role.
+        outcome = await send_echo(a.endpoint, make_credentials(authority.issue("web", "client")), *claimed_sender)
+        assert outcome.startswith("PERMISSION_DENIED")
+        assert "/client/web" in outcome
+        assert "/client/web" in caplog.text
 
 
-async def test_heartbeat_stream_requires_the_certificate_of_its_sender(authority: Authority) -> None:
+async def test_heartbeat_stream_requires_a_node_certificate(authority: Authority) -> None:
     requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
@@ -144,11 +133,10 @@ async def test_heartbeat_stream_requires_the_certificate_of_its_sender(authority
     try:
         assert await read_first_heartbeat(None) == "UNAVAILABLE"
         assert await read_first_heartbeat(authority.issue("web", "client")) == "PERMISSION_DENIED"
-        assert await read_first_heartbeat(authority.issue("eve", host="127.0.0.9")) == "PERMISSION_DENIED"
         assert await read_first_heartbeat(authority.issue("b")) == "OK"
     finally:
         await server.stop(0)
-    assert [request.sender.identity for request in requests] == [Tls(authority.directory / "b").identity]
+    assert len(requests) == 1
 
 
 async def test_certificate_problems_are_reported_at_startup(

@@ -370,7 +370,7 @@ def test_node_that_gossip_has_forgotten_is_shown_and_can_be_removed(cause: str) 
         await lose_track_of_node_1(nodes, cause)
         await asyncio.sleep(5)
         host_id = nodes.machines[1].host_id
-        assert [target.host_id for target in nodes[3].list_absent_members()] == [host_id]
+        assert list(nodes[3].list_absent_members()) == [host_id]
         await nodes.run(3, nodes[3].remove_absent_member(host_id))
         await nodes.wait_until_complete(2, 3)
         assert not nodes[2].list_absent_members()
