@@ -12,8 +12,9 @@ from typing import Final
 from antientropy.errors import ConfigError
 from antientropy.limits import SCRUB_PERIOD_SECONDS, VERSION_MAX
 from peerkit.settings import find_type_errors
-from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
-from peerkit.tls.identity import find_role_errors
+from peerkit.tls.credentials import Tls
+from peerkit.tls.errors import TlsError
+from peerkit.tls.settings import SecuritySettings, find_security_errors, load_credentials
 
 _DAY_SECONDS: Final = 86_400
 #: The inclusive minimum and maximum of each duration. A far longer timeout overflows gRPC's deadline and expires
@@ -35,8 +36,11 @@ def make_version_formatter(version_time: Callable[[int], float] | None) -> Calla
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RepairConfig:
+class RepairConfig(SecuritySettings):
     """The settings of a repair service. The defaults suit a local network.
+
+    The credentials are chosen as for a gossiper. Set at most one of ``secret``, ``secret_file``, ``tls`` and
+    ``plaintext``. Without them and their ``GOSSIPER_`` variables, only the current user's local processes are peers.
 
     Args:
         rpc_timeout_seconds: The deadline for a call, and for each message of a stream. If it is too short, a peer that
@@ -57,8 +61,10 @@ class RepairConfig:
         scrub_period_seconds: The period over which all rows and the index are reread and verified, at an even pace, or
             0 to disable scrubbing. After each full cycle, one replica makes all replicas rehash with a new seed. If the
             period is too short, the disk is always busy. If it is too long, corruption is detected late.
-        tls: The directory that contains this node's certificate, or None to use plaintext.
-        tls_optional: Fall back to plaintext for peers that do not have TLS enabled yet.
+        secret: The secret of the cluster, as printed by ``gossiper secret``, or a list of them during a rotation.
+        secret_file: A file with the secret, or with one secret per line.
+        plaintext: Neither encrypt nor authenticate, so that anyone who can connect can read and write all rows.
+        tls: The directory that contains this node's own certificate.
         tls_roles: The roles of certificates that were issued by another tool, as ``URI=CLUSTER/ROLE`` entries.
 
     Raises:
@@ -83,28 +89,25 @@ class RepairConfig:
     propagation_delay_seconds: float = 3600.0
     purge_interval_seconds: float = 10.0
     scrub_period_seconds: float = SCRUB_PERIOD_SECONDS
-    tls: Path | None = None
-    tls_optional: bool = False
-    tls_roles: tuple[str, ...] = ()
 
     def credentials(self) -> Tls | None:
-        """Load the TLS credentials from the ``tls`` directory.
+        """Load the node's credentials.
 
         Returns:
-            The credentials, which can be passed to :func:`~antientropy.new_server`, or None if ``tls`` is not set.
+            The credentials, which can be passed to :func:`~antientropy.new_server`, or None for plaintext.
 
         Raises:
-            ConfigError: The certificate files are missing or invalid.
+            ConfigError: The secret or the certificate is missing or invalid.
         """
         try:
-            return None if self.tls is None else get_shared_tls(self.tls, self.tls_optional, self.tls_roles)
+            return load_credentials(self)
         except TlsError as error:
-            raise ConfigError([f"tls: {error}"]) from None
+            raise ConfigError([str(error)]) from None
 
     def __post_init__(self) -> None:
         if problems := find_type_errors(self):
             raise ConfigError(problems)
-        for name in ("data_dir", "tls"):
+        for name in ("data_dir", "tls", "secret_file"):
             if (path := getattr(self, name)) is not None:
                 object.__setattr__(self, name, Path(path))
         problems = [
@@ -120,6 +123,6 @@ class RepairConfig:
             version: object = self.version_at(time.time())
             if not isinstance(version, int) or not 0 <= version <= VERSION_MAX:
                 problems.append(f"version_at must return an integer from 0 to {VERSION_MAX}, got {version!r}")
-        problems += find_role_errors(self.tls_roles, has_tls=self.tls is not None)
+        problems += find_security_errors(self)
         if problems:
             raise ConfigError(problems)

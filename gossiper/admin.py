@@ -1,7 +1,7 @@
 """The gRPC admin service, on its own listener, that ``nodetool`` uses to inspect and operate a running node.
 
-With ``tls``, every call over the network needs an operator's certificate, even while TLS is optional. Without it,
-anyone who can reach that listener can remove nodes from the cluster, so keep it on a Unix socket or on loopback.
+Every call over the network needs the secret or an operator's certificate. With ``plaintext``, anyone who can reach that
+listener can remove nodes from the cluster, so keep it on a Unix socket or on loopback.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
-from gossiper.member.base import find_certificate_error
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import compute_evidence_ages
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
@@ -208,7 +207,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Return this node's identity, settings and counters."""
         info = self._node.info()
         local_view = self._get_local_view()
-        certificate_error = find_certificate_error(self._node.config)
+        certificate_error = self._runner.certificate_error
         response = admin_pb2.GetNodeInfoResponse(
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
             memory_resident_bytes=get_resident_memory_bytes(),

@@ -19,7 +19,8 @@ from gossiper.seeds import parse_entries
 from gossiper.version import __version__
 from peerkit.host_names import check_host_patterns
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
-from peerkit.tls.identity import find_role_errors
+from peerkit.tls.errors import TlsError
+from peerkit.tls.settings import SecuritySettings, find_security_errors, load_credentials
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -52,8 +53,12 @@ _SETTING_RANGES: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GossipConfig:
+class GossipConfig(SecuritySettings):
     """The settings of one node. Only ``cluster_name`` and ``listen`` are required. All durations are in seconds.
+
+    Set at most one of ``secret``, ``secret_file``, ``tls`` and ``plaintext``. If none is set, ``GOSSIPER_SECRET``,
+    ``GOSSIPER_SECRET_FILE`` or ``GOSSIPER_PLAINTEXT`` applies. Without those too, the cluster is private to the current
+    user, and the node can listen only on loopback.
 
     Args:
         cluster_name: The name of the cluster. Nodes with a different name are rejected. Use a unique name for each
@@ -103,11 +108,12 @@ class GossipConfig:
         allowed_networks: The networks (such as ``10.0.0.0/8``), host names and domains that members may belong to.
             Other endpoints are never stored or contacted, whichever peer reports them. Seeds are always contacted.
             Default: only loopback if this node advertises a loopback address, otherwise unrestricted.
-        tls: The directory with this node's ca.crt, tls.crt and tls.key, as created by ``gossiper tls``. Renewed files
-            are loaded without a restart. Without TLS, traffic is unencrypted and anyone who can reach ``listen`` can
-            forge messages. Default: none.
-        tls_optional: Also allow plaintext connections, while a running cluster migrates to TLS. Administration
-            over TCP still requires an operator's certificate. Default: False.
+        secret: The secret that makes the cluster private and encrypted, as printed by ``gossiper secret``. Everyone who
+            has it is trusted. Of several secrets, this node presents the first and accepts all. Default: none.
+        secret_file: A file with the secret, or with one secret per line. It is read only at startup. Default: none.
+        plaintext: Neither encrypt nor authenticate, so that anyone who can reach ``listen`` can join. Default: False.
+        tls: The directory with this node's own ca.crt, tls.crt and tls.key, as created by ``gossiper tls``, and
+            optionally deny.txt. Changed files are loaded without a restart. Default: none.
         web_hosts: The host names under which the status page and the metrics may be requested, such as the name of a
             reverse proxy. ``*.example.com`` covers a domain. Other names are rejected to prevent DNS rebinding, except
             for IP addresses, ``localhost`` and the hosts that the node listens on and advertises. Default: none.
@@ -169,19 +175,16 @@ class GossipConfig:
     rpc_timeout_seconds: float | None = None
     shutdown_grace_seconds: float = 2.0
 
-    # Security
+    # Security, in addition to the inherited credentials
     allowed_networks: tuple[str, ...] = ()
-    tls: Path | None = None
-    tls_optional: bool = False
     web_hosts: tuple[str, ...] = ()
-    tls_roles: tuple[str, ...] = ()
 
     # Testing
     random_seed: int | None = None
 
     def __post_init__(self) -> None:
         """Normalize the settings and validate all of them, so that a single error lists every problem."""
-        for key in ("data_dir", "tls"):
+        for key in ("data_dir", "tls", "secret_file"):
             path: Any = getattr(self, key)
             if isinstance(path, str):
                 object.__setattr__(self, key, Path(path))
@@ -191,6 +194,8 @@ class GossipConfig:
         object.__setattr__(self, "metadata", States(dict(self.metadata)))
         for key in ("seeds", "quiet_keys", "allowed_networks", "tls_roles", "web_hosts"):
             object.__setattr__(self, key, tuple(getattr(self, key)))
+        if self.secret is not None and not isinstance(self.secret, str):
+            object.__setattr__(self, "secret", tuple(self.secret))
         if errors := [*self._validate_addresses(), *self._validate_values(), *self._validate_metadata()]:
             raise ConfigError(errors)
         if self.replace is not None:
@@ -242,7 +247,7 @@ class GossipConfig:
             Networks(self.allowed_networks)
         except ValueError as error:
             errors.append(f"allowed_networks: {error}")
-        errors += find_role_errors(self.tls_roles, has_tls=self.tls is not None, cluster=self.cluster_name)
+        errors += find_security_errors(self, self.cluster_name)
         invalid_keys = [name for name in self.quiet_keys if not is_valid_key(name)]
         if invalid_keys:
             errors.append(f"quiet_keys: {invalid_keys[0]!r} is not a valid application state key")
@@ -266,27 +271,18 @@ class GossipConfig:
         ]
 
     def credentials(self) -> Tls | None:
-        """Load the TLS credentials from the ``tls`` directory.
+        """Load the node's credentials, for the application's own calls between members.
 
         Returns:
-            The credentials, or None if ``tls`` is not set.
+            The credentials, which ``antientropy.Channels`` accepts, or None for plaintext.
 
         Raises:
-            ConfigError: The certificate or key files are missing or invalid.
+            ConfigError: The secret or the certificate is missing or invalid.
         """
-        if self.tls is None:
-            return None
-        from peerkit.tls.credentials import TlsError, get_shared_tls  # noqa: PLC0415 - in-memory users need no gRPC
-
         try:
-            return get_shared_tls(self.tls, self.tls_optional, self.tls_roles)
+            return load_credentials(self)
         except TlsError as error:
-            raise ConfigError([f"tls: {error}"]) from None
-
-    @property
-    def is_tls_optional(self) -> bool:
-        """True if the node has a certificate, but also accepts plaintext connections."""
-        return self.tls is not None and self.tls_optional
+            raise ConfigError([str(error)]) from None
 
     @property
     def interval_ms(self) -> int:

@@ -42,8 +42,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_local_pauses_total": "Pauses of this process that temporarily suspended failure detection.",
         "gossiper_echo_mismatches_total": "Probes that were answered by a different endpoint than the target.",
         "gossiper_certificate_seconds_left": "Seconds until this node's certificate expires, or a negative number if "
-        "it has expired. Only reported with TLS.",
-        "gossiper_tls_optional": "1 while tls_optional lets callers without a certificate use this node, otherwise 0.",
+        "it has expired. Only reported with the setting tls.",
         "gossiper_log_records_dropped_total": "Log records that this process dropped because a log handler was slow.",
         "gossiper_internal_errors_total": "Unexpected exceptions, which indicate bugs. Their tracebacks are logged.",
         "gossiper_generations_not_persisted_total": "Generations that could not be written to disk.",

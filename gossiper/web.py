@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.application_states import GONE_STATUSES, TLS_OPTIONAL, ApplicationState
+from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
 from gossiper.core.roles import ROLE_KEY, is_valid_role, parse_role_numbers
@@ -205,9 +205,6 @@ class WebPage(RequestGuard):
         return {
             "cluster": node.config.cluster_name,
             "observer": node.endpoint,
-            "tls_optional": [
-                view.endpoint for view in members if TLS_OPTIONAL in (view.get("CAPABILITIES") or "").split(",")
-            ],
             "leaders": self._describe_leaders(members),
             "members": [
                 {

@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -231,3 +232,52 @@ class CommandGroup(click.Group):
         """Return the command names in the order in which they were added."""
         del ctx
         return list(self.commands)
+
+
+def credential_options(command: _F, *, hidden: bool = False) -> _F:
+    """Add the options that choose a client's credentials. :func:`get_credential_options` returns their values.
+
+    There is no option for the secret itself, because other users can read the arguments of a process.
+
+    Returns:
+        The same command.
+    """
+    common: dict[str, Any] = {"callback": _store_credential_option, "expose_value": False, "hidden": hidden}
+    for option in (
+        click.option(
+            "--tls-roles",
+            metavar="URI=CLUSTER/ROLE,...",
+            envvar="KVSTORE_TLS_ROLES",
+            show_envvar=True,
+            help="Roles of foreign SPIFFE ids.",
+            **common,
+        ),
+        click.option(
+            "--tls",
+            type=click.Path(path_type=Path, exists=True, file_okay=False),
+            metavar="DIR",
+            envvar="KVSTORE_TLS",
+            show_envvar=True,
+            help="Directory from `gossiper tls client`.",
+            **common,
+        ),
+        click.option("--plaintext", is_flag=True, help="Connect to a node that has no credentials.", **common),
+        click.option(
+            "--secret-file", type=Path, metavar="FILE", help="Cluster secret.  [default: $GOSSIPER_SECRET]", **common
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+def _store_credential_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
+    options, name = context.meta.setdefault(__name__, {}), str(parameter.name)
+    # A variable must not override an option that preceded the name of the subcommand.
+    is_variable = context.get_parameter_source(name) is click.core.ParameterSource.ENVIRONMENT
+    if value and not (is_variable and name in options):
+        options[name] = (value,) if name == "tls_roles" else value
+
+
+def get_credential_options() -> dict[str, Any]:
+    """Return the :func:`credential_options` that the current command was given, by the names of their settings."""
+    return dict(click.get_current_context().meta.get(__name__, {}))

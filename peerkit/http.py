@@ -20,7 +20,8 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from peerkit.forks import register_listener, unregister_listeners
 from peerkit.host_names import is_allowed_host
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.channels import is_loopback, make_listen_error
+from peerkit.rpc.channels import make_listen_error
+from peerkit.tls.credentials import is_loopback
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry

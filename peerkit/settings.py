@@ -97,7 +97,7 @@ def build(
         elif value is None and types.NoneType in typing.get_args(hints[key]):
             valid_values[key] = None
         else:
-            problems[key] = f"must be {_describe_types(field_types)}, got {_format_value(value)}"
+            problems[key] = f"must be {_describe_types(field_types)}, got {_format_setting(fields[key], value)}"
     missing_keys = [name for name in required_keys if name not in values]
     problems |= {
         name: f"is required and must be {_describe_types(_get_field_types(hints[name]))}" for name in missing_keys
@@ -148,11 +148,14 @@ def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: 
 def find_type_errors(settings: object) -> list[str]:
     """Return a ``key: must be ...`` message for each dataclass field whose value has the wrong type."""
     problems: list[str] = []
-    for key, hint in typing.get_type_hints(type(settings)).items():
-        value, field_types = getattr(settings, key), _get_field_types(hint)
-        is_optional = types.NoneType in typing.get_args(hint)
+    hints = typing.get_type_hints(type(settings))
+    for field in dataclasses.fields(settings):  # type: ignore[arg-type]
+        value, field_types = getattr(settings, field.name), _get_field_types(hints[field.name])
+        is_optional = types.NoneType in typing.get_args(hints[field.name])
         if not (value is None and is_optional) and not any(field_type.accepts(value) for field_type in field_types):
-            problems.append(f"{key}: must be {_describe_types(field_types)}, got {_format_value(value)}")
+            problems.append(
+                f"{field.name}: must be {_describe_types(field_types)}, got {_format_setting(field, value)}"
+            )
     return problems
 
 
@@ -257,7 +260,10 @@ def _describe_types(field_types: list[_FieldType]) -> str:
     return " or ".join(dict.fromkeys(field_type.name for field_type in field_types))
 
 
-def _format_value(value: object) -> str:
+def _format_setting(field: dataclasses.Field[Any], value: object) -> str:
+    """Return ``value`` for an error message. A field without a ``repr`` is a secret, so only its type is shown."""
+    if not field.repr:
+        return type(value).__name__
     text = str(value).lower() if isinstance(value, bool) else repr(value)
     note = " (a lone surrogate is not valid Unicode)" if re.search(r"\\ud[89a-f]", text) else ""
     return (text if len(text) <= _DISPLAY_LENGTH_MAX else text[:_DISPLAY_LENGTH_MAX] + "...") + note

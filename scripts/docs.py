@@ -103,7 +103,6 @@ LEADING_METHODS: Final = {
 INTERNAL_MEMBERS: Final = {
     "GossipConfig": "is_tls_optional|interval_ms|exchange_timeout_seconds",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
-    "Channels": "enforce_revocations",
     "RepairAdmin": r"[A-Z]\w+",
     "RepairScheduler": "annotate|refresh|status|pause|resume",
     "RepairService": "keyspaces|describe|active_repairs|history|summarize|cancel|"

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import logging
 import os
@@ -20,6 +21,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -33,7 +35,7 @@ from page_runner import OpenPage, PageRunner
 from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
-from gossiper_tools.kvstore.devcluster.processes import LocalNode, configure_tls, start_cluster
+from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
 from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 
 # Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
@@ -49,6 +51,12 @@ if not IS_SOAK:
 # A shell script that runs the tests in the background makes them ignore SIGINT, which child processes would inherit.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# The tests must neither use nor create the developer's own secret. Child processes inherit this.
+for _name in ("GOSSIPER_SECRET", "GOSSIPER_SECRET_FILE", "GOSSIPER_PLAINTEXT"):
+    os.environ.pop(_name, None)
+os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
+atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
@@ -215,8 +223,6 @@ def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterato
         settings = {"replication_factor": 1, "interval_seconds": 0.1, "cluster_name": "test", **settings}
         node = NodeProcess(directory / f"node{len(nodes) + 1}", **settings)
         nodes.append(node)
-        if with_tls:
-            configure_tls([node], directory / "tls", settings["cluster_name"])
         if start:
             node.start()
         return node

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, ClassVar, Final, Self
+from typing import ClassVar, Final, Self
 
 import grpc.aio
 
@@ -32,9 +32,11 @@ from gossiper import AsyncGossiper, DeliveryError, GossipError
 from gossiper.admin import Application, GossipAdmin
 from peerkit.logs import get_logger
 from peerkit.rpc.admission import OnMalformed
-from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
+from peerkit.rpc.channels import ListenError, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.tls.credentials import is_loopback
 from peerkit.tls.identity import OPERATOR
+from peerkit.tls.settings import copy_security_settings, list_choices
 
 logger = get_logger(__name__)
 
@@ -233,14 +235,14 @@ class ReplicaNode:
         tls, host = config.credentials(), address.rpartition(":")[0].strip("[]")
         if tls is None and host and not is_loopback(host):
             logger.warning(
-                "listen_admin is %s without TLS, so anyone who can connect can administer this node; set tls, or "
+                "listen_admin is %s in plaintext, so anyone who can connect can administer this node; set a secret, or "
                 "listen on 127.0.0.1",
                 address,
             )
         server = new_server(calls_max=_ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,), on_malformed=self._on_malformed)
         self.register_admin(server)
         add_health_and_reflection(server, self.gossiper.not_ready_reason, *self._ADMIN_SERVICE_NAMES)
-        bound_address = await listen(server, address, tls, tls_only=True)
+        bound_address = await listen(server, address, tls)
         await server.start()
         self._exit_stack.push_async_callback(stop_server, server, config.shutdown_grace_seconds)
         return bound_address
@@ -264,9 +266,9 @@ class ReplicaNode:
 
 
 def _inherit_settings(config: RepairConfig | None, gossiper: AsyncGossiper) -> RepairConfig:
-    """Return ``config`` with the gossiper's TLS settings, and with its data directory unless ``config`` has one."""
+    """Return ``config`` with the gossiper's credentials, and with its data directory unless ``config`` has one."""
     config, gossip = RepairConfig() if config is None else config, gossiper.config
-    tls_settings: dict[str, Any] = {name: getattr(gossip, name) for name in ("tls", "tls_optional", "tls_roles")}
-    if config.tls is not None and any(getattr(config, name) != value for name, value in tls_settings.items()):
-        raise ConfigError(["tls must be set on the gossiper, because repair shares its port"])
-    return replace(config, **tls_settings, data_dir=config.data_dir or gossip.data_dir)
+    security_settings = copy_security_settings(gossip)
+    if list_choices(config) and copy_security_settings(config) != security_settings:
+        raise ConfigError([f"{list_choices(config)[0]} must be set on the gossiper, because repair shares its port"])
+    return replace(config, **security_settings, data_dir=config.data_dir or gossip.data_dir)

@@ -30,8 +30,6 @@ TEXTS: Final = MappingProxyType(
         "Should stay at 0.",
         "antientropy_scrub_failures_total{keyspace}": "Buckets that the scrub found damaged or could not read. "
         "Should stay at 0.",
-        "antientropy_tls_optional": "1 while tls_optional lets callers without a certificate read and write rows, "
-        "otherwise 0.",
         "antientropy_scheduled_repairs_total{outcome}": "Finished scheduled repairs, by outcome.",
         "antientropy_ranges{keyspace}": "Ranges that this node repairs on a schedule.",
         "antientropy_ranges_stalled{keyspace}": "Scheduled ranges that have gone unrepaired for longer than the repair "

@@ -48,8 +48,8 @@ from antientropy.replica.indexed import Replica, in_thread
 from antientropy.stores.base import RowStore
 from peerkit.rpc.admission import require_tls
 from peerkit.tls.credentials import Tls
+from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
-from peerkit.tls.migration import warn_while_tls_is_optional
 from peerkit.tls.preflight import PlaintextPeerError, PreflightError, verify_server
 from peerkit.tracing import span
 
@@ -81,14 +81,16 @@ class RepairService:
         metrics: The counters of this service.
 
     Raises:
-        ConfigError: The TLS files that ``config`` names cannot be loaded.
+        ConfigError: The secret or the certificate cannot be loaded.
 
     Example:
         >>> import asyncio
-        >>> from antientropy import FixedMembership, MemoryRowStore, RepairService, Row, new_server
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
+        >>> from antientropy import listen, new_server
         >>> async def main():
-        ...     servers = [new_server(calls_max=100) for _ in range(2)]
-        ...     a, b = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in servers]
+        ...     tls = RepairConfig().credentials()
+        ...     servers = [new_server(calls_max=100, tls=tls) for _ in range(2)]
+        ...     a, b = [await listen(server, "127.0.0.1:0", tls) for server in servers]
         ...     store_a, store_b = MemoryRowStore(), MemoryRowStore()
         ...     store_a.apply([Row(b"order:1", 1, b"shipped")])
         ...     service_a = RepairService({"orders": store_a}, FixedMembership(a, [b]))
@@ -122,7 +124,7 @@ class RepairService:
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
         self.membership: Final = membership
-        self._tls = self.config.credentials()
+        self._tls = self.config.credentials() if transport is None else None
         self.transport: Final = GrpcPeerTransport(self._tls) if transport is None else transport
         self.random: Final = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self.clock: Final = clock
@@ -157,46 +159,38 @@ class RepairService:
         )
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._warning_task: asyncio.Task[None] | None = None
         self._is_started = False
-        self._checks_port = transport is None
 
     # --- lifecycle ---
 
     def register(self, server: grpc.aio.Server) -> None:
         """Register the peer RPCs on a gRPC server.
 
-        With ``config.tls``, they reject every caller that is not a node of the cluster, whoever created the server.
+        Unless ``plaintext`` is set, they reject every caller that is not a node, whoever created the server.
 
         Args:
             server: A server that has not been started yet. Create it with :func:`new_server`, which also protects it
                 against malformed requests.
         """
-        register(require_tls(server, self._tls, (NODE,), lambda _peer: self.config.tls_optional), self.peer_service)
+        register(require_tls(server, self._tls or self.config.credentials(), (NODE,)), self.peer_service)
 
     async def start(self) -> None:
         """Load the repair history and start the background tasks, so that repairs can run. This is idempotent.
 
         Raises:
-            ConfigError: ``config.tls`` is set, but peers would reject the certificate or the port is plaintext.
+            ConfigError: Peers would reject the credentials, or the port is plaintext although that is not set.
         """
         if self._is_started:
             return
-        if self._tls is not None and self._checks_port:
+        if self._tls is not None:
             await _check_local_port(self._tls, self.membership.local_endpoint)
         self._is_started = True
         await in_thread(self._executor, self._history.load)
         await self._maintenance.start()
-        is_tls_optional = self.config.tls is not None and self.config.tls_optional
-        self.metrics.set("antientropy_tls_optional", float(is_tls_optional))
-        if is_tls_optional:
-            self._warning_task = asyncio.create_task(warn_while_tls_is_optional("read and write all rows"))
 
     async def stop(self) -> None:
         """Cancel all repairs and close all sessions and channels. This is idempotent. A restart is not possible."""
         self._is_started = False
-        if self._warning_task is not None:
-            self._warning_task.cancel()
         for repair_id, task in list(self._tasks.items()):
             self._repairs[repair_id].cancel_reason = "this node was stopped"
             task.cancel()
@@ -461,16 +455,17 @@ async def _check_local_port(tls: Tls, endpoint: str) -> None:
     Raises:
         ConfigError: Peers would not be able to call this node over TLS.
     """
-    if tls.identity.role != NODE or not tls.identity.covers_host(endpoint.rpartition(":")[0]):
-        hosts = ", ".join(tls.identity.hosts) or "no host"
-        raise ConfigError([f"tls: expected a node certificate for {endpoint}, got {tls.identity} for {hosts}"])
     try:
+        tls.check_node(endpoint)
         await verify_server(tls, endpoint, _PORT_CHECK_SECONDS)
+    except TlsError as error:
+        raise ConfigError([str(error)]) from None
     except PlaintextPeerError:
         advice = (
-            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = config.credentials()"
+            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = config.credentials(), "
+            "or set `plaintext` to accept anyone"
         )
-        raise ConfigError([f"tls is set, but {endpoint} is a plaintext port; {advice}"]) from None
+        raise ConfigError([f"{endpoint} is a plaintext port; {advice}"]) from None
     except PreflightError:
         pass  # The server may not have been started yet.
 

@@ -40,13 +40,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} encountered an internal error"
           description: "The node keeps running. Please report the traceback in its log as a bug."
-      - alert: TlsIsOptional
-        expr: gossiper_tls_optional > 0 or antientropy_tls_optional > 0
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} accepts peers and clients without a certificate"
-          description: "Finish the migration to TLS: remove tls_optional and restart. nodetool status lists the nodes."
   - name: sharding
     rules:
       - alert: HandoffIsBlocked

@@ -25,6 +25,7 @@ from peerkit.cli import (
 )
 from peerkit.logs import format_rfc3339
 from peerkit.settings import SettingsError, build, read_toml
+from peerkit.tls.secret import generate_secret
 
 
 @click.group(
@@ -39,6 +40,7 @@ Exit status:
 \b
 Examples:
   gossiper run --cluster-name demo --listen 127.0.0.1:7000
+  gossiper secret
   gossiper generation show --data ./data
   gossiper tls --help
 """,
@@ -121,10 +123,17 @@ A configuration file can contain any setting of gossiper.GossipConfig:
 @click.option("--interval", "interval_seconds", type=float, metavar="SECONDS", help="Gossip interval.  [default: 1]")
 @click.option("--rejoin", is_flag=True, default=None, help="Join even though this node has left the cluster.")
 @click.option(
+    "--secret-file",
+    type=Path,
+    metavar="FILE",
+    help="File with the output of `gossiper secret`.  [default: $GOSSIPER_SECRET, or a secret private to this user]",
+)
+@click.option("--plaintext", is_flag=True, default=None, help="Let anyone join, without encryption.")
+@click.option(
     "--tls",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Certificate directory created by `gossiper tls node`. Without it, traffic is unencrypted.",
+    help="Certificate directory created by `gossiper tls node`, instead of a secret.",
 )
 @click.option(
     "--tls-roles",
@@ -199,6 +208,22 @@ def load_config(file: Path | None, options: Mapping[str, Any], option_names: Map
         origins=option_names,
         base_dir=None if file is None else file.parent,
     )
+
+
+# -- secret -----------------------------------------------------------------------------------------------------------
+
+
+@gossiper.command(
+    epilog=format_examples("export GOSSIPER_SECRET=$(gossiper secret)", "(umask 077; gossiper secret > secret)")
+)
+@output_option
+def secret(*, output: str) -> None:
+    """Print a new secret for a cluster.
+
+    Everyone who has it can join the cluster, administer it, and read and write its data.
+    """
+    new_secret = generate_secret()
+    print_result(output, {"secret": new_secret}, new_secret)
 
 
 # -- generation -------------------------------------------------------------------------------------------------------

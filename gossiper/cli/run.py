@@ -20,8 +20,9 @@ from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.logs import format_rfc3339, get_logger
-from peerkit.rpc.channels import ListenError, is_loopback, listen, new_server, stop_server
+from peerkit.rpc.channels import ListenError, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.tls.credentials import is_loopback
 from peerkit.tls.identity import OPERATOR
 
 #: The maximum number of concurrent admin RPCs.
@@ -91,14 +92,14 @@ async def _serve_admin(member: AsyncGossiper, endpoint: str | None) -> AsyncIter
     if tls is None and not is_port(endpoint) and not is_loopback(parse_endpoint(endpoint)[0]):
         logger.warning(
             "--admin %s is reachable from other machines, so anyone there can remove nodes without authentication; "
-            "enable TLS, or specify only a port",
+            "use a secret, or specify only a port",
             endpoint,
         )
     server = new_server(calls_max=ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,))
     GossipAdmin(member).register(server)
     add_health_and_reflection(server, member.not_ready_reason, "gossiper.v1.GossipAdminService")
     try:
-        bound_endpoint = await listen(server, endpoint, tls, tls_only=True)
+        bound_endpoint = await listen(server, endpoint, tls)
     except ListenError as error:
         raise LocalStateError(str(error)) from None
     await server.start()

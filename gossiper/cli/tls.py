@@ -12,6 +12,7 @@ import click
 
 from gossiper.errors import LocalStateError
 from peerkit.cli import CommandGroup, format_examples, output_option, print_result
+from peerkit.tls.errors import TlsError
 
 _authority_option = click.option(
     "--authority",
@@ -58,7 +59,7 @@ def tls() -> None:
 def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> None:
     """Create the certificate authority (CA) of a cluster."""
     with _translate_tls_errors():
-        from peerkit.tls.ca import CA_KEY_FILE, create_ca  # noqa: PLC0415 - requires an optional dependency
+        from peerkit.tls.ca import CA_KEY_FILE, create_ca  # noqa: PLC0415 - would slow down --help
 
         create_ca(authority, cluster_name, renew=renew)
     key_path = str(authority / CA_KEY_FILE)
@@ -100,12 +101,10 @@ def client(*, name: str, operator: bool, authority: Path, out: Path | None, **op
 
 @contextmanager
 def _translate_tls_errors() -> Iterator[None]:
-    """Re-raise TLS errors and missing optional dependencies as ``LocalStateError``."""
-    from peerkit.tls.credentials import TlsError  # noqa: PLC0415 - importing gRPC would slow down --help
-
+    """Re-raise TLS errors as ``LocalStateError``."""
     try:
         yield
-    except (TlsError, ModuleNotFoundError) as error:
+    except TlsError as error:
         raise LocalStateError(str(error)) from None
 
 
@@ -113,7 +112,7 @@ def _issue(
     authority: Path, target: Path, role: str, *, name: str, days: float, output: str, hosts: tuple[str, ...] = ()
 ) -> None:
     with _translate_tls_errors():
-        from peerkit.tls.ca import issue_certificate  # noqa: PLC0415 - requires an optional dependency
+        from peerkit.tls.ca import issue_certificate  # noqa: PLC0415 - would slow down --help
 
         identity = issue_certificate(authority, target, role, name=name, hosts=hosts, days=days)
     content = {"directory": str(target), "identity": str(identity), "days": days}

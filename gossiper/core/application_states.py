@@ -61,8 +61,6 @@ class ApplicationState(StrEnum):
 COMPACT: Final = "compact"
 #: The token in CAPABILITIES of a member that detects failures from gossiped heartbeats, and is nobody's monitor.
 HEARTBEATS: Final = "heartbeats"
-#: The token in CAPABILITIES of a member that has a certificate, but still accepts plaintext connections.
-TLS_OPTIONAL: Final = "tls_optional"
 
 #: The keys that only the gossiper may write. The application may publish all other keys.
 MANAGED_KEYS: Final = frozenset(

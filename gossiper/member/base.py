@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
-from gossiper.config import GossipConfig
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -74,7 +73,7 @@ class GossiperBase:
                 return self.failure or "gossip is disabled"
         except NotRunningError:
             return "the node is starting"
-        if certificate_error := find_certificate_error(self.config):
+        if certificate_error := self._runner.certificate_error:
             return certificate_error
         if not local_view.serving:
             return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
@@ -455,9 +454,3 @@ class GossiperBase:
         """
         runner = self._runner
         return self._read(lambda engine: build_failure_detector_report(engine, runner.recorder, runner.clock()))
-
-
-def find_certificate_error(config: GossipConfig) -> str:
-    """Return why peers reject the node's certificate, such as its expiry, or an empty string."""
-    tls = config.credentials()
-    return "" if tls is None else tls.rejection_reason

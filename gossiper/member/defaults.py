@@ -1,7 +1,8 @@
 """Turns the arguments of ``Gossiper("shop", ...)`` into a configuration.
 
 Without addresses, the processes of one machine find each other in a range of loopback ports that is derived from the
-cluster name. Clusters whose names give the same range share its ports, and reject each other's messages.
+cluster name, and from the user if the cluster is private to that user. Clusters that get the same range share its
+ports, and reject each other.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from gossiper.config import GossipConfig
 from gossiper.core.endpoints import LOOPBACK, Networks, expand_port_range
 from gossiper.errors import ConfigError
 from gossiper.member.arguments import reject_type
+from peerkit.tls.settings import list_choices
 
 #: The ports from which ranges are chosen. They are below the ephemeral ports of Linux (32768) and macOS (49152), which
 #: outgoing connections take at random, and below the node ports of Kubernetes (30000).
@@ -24,10 +26,13 @@ DEFAULT_PORTS: Final = range(16_384, 24_576)
 PORTS_PER_CLUSTER: Final = 64
 
 
-def choose_port_range(cluster_name: str) -> str:
-    """Return the loopback ports of a cluster, as ``host:first-last``. All versions must agree on the result."""
+def choose_port_range(cluster_name: str, user_id: int = 0) -> str:
+    """Return the loopback ports of a cluster, as ``host:first-last``. All versions must agree on the result.
+
+    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart.
+    """
     first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
-    first_port = first_ports[zlib.crc32(cluster_name.encode()) % len(first_ports)]
+    first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
     return f"127.0.0.1:{first_port}-{first_port + PORTS_PER_CLUSTER - 1}"
 
 
@@ -56,7 +61,9 @@ def resolve_config(config: object, settings: Mapping[str, Any]) -> GossipConfig:
     if not is_set("listen"):
         if result.advertise is not None or not all(map(_is_loopback, result.seeds)):
             raise ConfigError(["listen: required with advertise, and with seeds that are not loopback addresses"])
-        result = replace(result, listen=choose_port_range(result.cluster_name))
+        # Users who share a secret expect to share the cluster.
+        user_id = 0 if list_choices(result) else os.geteuid()
+        result = replace(result, listen=choose_port_range(result.cluster_name, user_id))
     if not is_set("seeds") and len(expand_port_range(result.listen)) > 1:
         host, ports = (result.advertise or result.listen).rpartition(":")[0], result.listen.rpartition(":")[2]
         result = replace(result, seeds=(f"{host}:{ports}",))

@@ -76,8 +76,8 @@ class AsyncGossiper(GossiperBase):
     al., "The Phi Accrual Failure Detector" (2004).
 
     Args:
-        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the processes of one machine
-            (at most 64) find each other on loopback ports that are derived from it.
+        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the current user's processes
+            on this machine (at most 64) form a private cluster on loopback ports that are derived from it.
         own_thread: If True, the protocol runs in a dedicated thread. If False, it shares the caller's event loop, so
             calls to added services use less CPU, but other nodes consider this node down while that loop is blocked.
             The default is True unless ``transport`` is given.
@@ -553,8 +553,8 @@ class Gossiper(GossiperBase):
     it as a context manager, or call :meth:`start` and :meth:`stop`.
 
     Args:
-        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the processes of one machine
-            (at most 64) find each other on loopback ports that are derived from it.
+        config: The name of the cluster, or a complete ``GossipConfig``. With only a name, the current user's processes
+            on this machine (at most 64) form a private cluster on loopback ports that are derived from it.
         metrics: The object that collects this node's metrics. By default, a new one is created.
         transport: A replacement for the gRPC transport, for tests.
         **settings: Any settings of ``GossipConfig``, if ``config`` is a name. Environment variables override them, as

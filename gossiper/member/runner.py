@@ -82,7 +82,6 @@ from gossiper.transport.base import Transport
 from peerkit.log_queue import flush_logs, get_dropped_count
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.metrics import Sample
-from peerkit.tls.migration import warn_while_tls_is_optional
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -123,6 +122,8 @@ class ProtocolRunner:
         self.config = config
         self.clock = clock
         self.metrics = metrics
+        self.tls = config.credentials() if transport is None else None
+        """The credentials of the gRPC transport, or None for plaintext and for a transport of a test."""
         if transport is None:
             from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
 
@@ -130,7 +131,7 @@ class ProtocolRunner:
                 config.listen,
                 metrics=metrics,
                 services=services,
-                tls=config.credentials(),
+                tls=self.tls,
                 get_aliases=lambda endpoint: self.seeds.get_names(endpoint),  # noqa: PLW0108 - seeds is assigned below
             )
         self.transport = transport
@@ -177,6 +178,11 @@ class ProtocolRunner:
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
         """The Unix time of the last save of the peers, rounded to the hour, or 0 if they need to be saved again."""
+
+    @property
+    def certificate_error(self) -> str:
+        """The reason why peers reject the node's certificate, such as its expiry, or an empty string."""
+        return "" if self.tls is None else self.tls.rejection_reason
 
     @property
     def startup_result(self) -> StartupResult:
@@ -283,6 +289,7 @@ class ProtocolRunner:
             self.config,
             files=self.files,
             transport=self.transport,
+            tls=self.tls,
             seeds=self.seeds,
             clock=self.clock,
             rng=self._rng,
@@ -312,9 +319,6 @@ class ProtocolRunner:
             ]
             if self.config.data_dir is not None:
                 timers.append(tasks.create_task(self._store_peers_periodically(), name="gossip peers"))
-            if self.config.is_tls_optional:
-                warnings = warn_while_tls_is_optional("join the cluster and speak for its members")
-                timers.append(tasks.create_task(warnings, name="gossip TLS warning"))
             if self.watchdog is not None:
                 timers.append(tasks.create_task(self._run_watchdog(self.watchdog), name="gossip application"))
             try:
@@ -579,8 +583,11 @@ class ProtocolRunner:
         self._log_limiter.log(logger, logging.WARNING, key, "%s", text)
 
     def _collect_gauges(self) -> list[Sample]:
-        monitors, table, tls = self.engine.monitors, self.engine.state.table, self.config.credentials()
-        certificate_samples = [] if tls is None else [Sample("gossiper_certificate_seconds_left", tls.seconds_left)]
+        monitors, table = self.engine.monitors, self.engine.state.table
+        seconds_left = None if self.tls is None else self.tls.seconds_left
+        certificate_samples = (
+            [] if seconds_left is None else [Sample("gossiper_certificate_seconds_left", seconds_left)]
+        )
 
         def collect() -> list[Sample]:
             liveness_codes = table.liveness[table.in_use & ~table.is_gone]
@@ -593,7 +600,6 @@ class ProtocolRunner:
                     )
                 ),
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
-                Sample("gossiper_tls_optional", float(self.config.is_tls_optional)),
                 Sample("gossiper_monitored", float(len(monitors.watches.targets))),
                 Sample("gossiper_suspects", float(len(monitors.investigations))),
                 Sample("gossiper_log_records_dropped_total", float(get_dropped_count())),

@@ -18,7 +18,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import HEARTBEATS, TLS_OPTIONAL, ApplicationState, parse_replaces
+from gossiper.core.application_states import HEARTBEATS, ApplicationState, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
@@ -33,6 +33,7 @@ from gossiper.seeds import ALONE_RELOAD_SECONDS_MAX, ReloadResult, Seeds, comput
 from gossiper.transport.base import Handler, Transport
 from gossiper.version import __version__
 from peerkit.logs import get_logger
+from peerkit.tls.errors import TlsError
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -70,6 +71,7 @@ class Startup:
         *,
         files: MemberFiles,
         transport: Transport,
+        tls: Tls | None,
         seeds: Seeds,
         clock: Callable[[], Now],
         rng: Random,
@@ -77,6 +79,7 @@ class Startup:
         self._config = config
         self._files = files
         self._transport = transport
+        self._tls = tls
         self._seeds = seeds
         self._clock = clock
         self._rng = rng
@@ -95,22 +98,19 @@ class Startup:
             The new engine and the node's identity.
 
         Raises:
-            LocalStateError: The data directory, the port or the certificate cannot be used.
+            LocalStateError: The data directory, the port or the credentials cannot be used.
             JoinError: The cluster rejected this node, or no member replied in time.
         """
         identity = await asyncio.to_thread(self._files.load)
         if self._config.host_id is not None:
             identity = replace(identity, host_id=str(uuid.UUID(self._config.host_id)))
-        tls = self._config.credentials()
-        if tls is not None:
-            _check_certificate(tls, self._config)
         saved_states = await asyncio.to_thread(self._files.load_peers)
         endpoint = self._get_advertised_endpoint(await self._transport.start(handler))
-        if tls is not None and not tls.identity.covers_host(parse_endpoint(endpoint)[0]):
-            raise LocalStateError(
-                f"this node advertises {endpoint}, but the certificate in {tls.directory} is for "
-                f"{', '.join(tls.identity.hosts) or 'no host'}; issue one for this host with `gossiper tls node`"
-            )
+        try:
+            if self._tls is not None:
+                self._tls.check_node(endpoint, self._config.cluster_name)
+        except TlsError as error:
+            raise LocalStateError(str(error)) from None
         saved_peers = tuple(peer for peer in decode_saved_peers(saved_states) if peer.endpoint != endpoint)
         known_peers = {peer.endpoint: peer.host_id for peer in saved_peers}
         shadow = self._create_shadow_round(identity, endpoint, known_peers)
@@ -297,16 +297,6 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
     )
 
 
-def _check_certificate(tls: Tls, config: GossipConfig) -> None:
-    """Raise ``LocalStateError`` if the certificate was issued for another cluster or role."""
-    owner = tls.identity
-    if (owner.cluster, owner.role) != (config.cluster_name, "node"):
-        raise LocalStateError(
-            f"expected a node certificate for cluster {config.cluster_name!r} in {tls.directory}, got one for {owner}; "
-            "issue one with `gossiper tls node`"
-        )
-
-
 # -- generations -------------------------------------------------------------------------------------------------------
 
 
@@ -370,7 +360,6 @@ def _build_initial_values(
     """Return the application states that the node publishes at startup."""
     capabilities = [CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES]
     capabilities += [HEARTBEATS] * (config.failure_detection == "heartbeats")
-    capabilities += [TLS_OPTIONAL] * config.is_tls_optional
     values: dict[str, str | None] = {
         **dict(config.metadata),
         ApplicationState.DC: config.datacenter,

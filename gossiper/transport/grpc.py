@@ -21,7 +21,7 @@ import grpc
 import grpc.aio
 
 from gossiper import limits
-from gossiper.core.endpoints import expand_port_range
+from gossiper.core.endpoints import expand_port_range, parse_endpoint
 from gossiper.core.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
@@ -33,13 +33,17 @@ from peerkit.rpc.channels import (
     Channels,
     ListenError,
     PortInUseError,
+    UntrustedPeerError,
     is_cancelling,
     listen,
     new_server,
+    resolve_listen_host,
     stop_server,
 )
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
+from peerkit.tls.notices import Notices
+from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512
@@ -145,7 +149,7 @@ class GrpcTransport:
         listen: The address to listen on, as in ``GossipConfig.listen``. A host name is bound on all of its addresses.
         metrics: The node's metrics.
         services: Functions that add the application's own services. Each receives the server before it starts.
-        tls: The TLS credentials, or None for plaintext. With TLS, only nodes of the same cluster may call.
+        tls: The credentials that callers must match, or None for plaintext.
         channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
         get_aliases: A function that returns the DNS names from which a seed's address was resolved. The certificate
             of the seed may be valid for one of them instead of the address.
@@ -168,6 +172,7 @@ class GrpcTransport:
         self._tls = tls
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
         self._server: grpc.aio.Server | None = None
+        self._notices: Notices | None = None
         self._channels = Channels(
             tls, _PeerChannel, channels_max=channels_max, get_aliases=get_aliases, **_CHANNEL_OPTIONS
         )
@@ -195,6 +200,8 @@ class GrpcTransport:
                 service(server)
             bound_endpoint = await self._bind(server)
             await server.start()
+            host, port = parse_endpoint(bound_endpoint)
+            self._notices = Notices(await resolve_listen_host(host, port), port)
         except ListenError as error:
             await stop_server(server, 0.0)
             raise LocalStateError(str(error)) from None
@@ -230,6 +237,8 @@ class GrpcTransport:
         """
         self._running = False
         self._coder.abort_streams()
+        if self._notices is not None:
+            self._notices.close()
         for call in self._watch_calls:
             call.cancel()
         async with self._stop_lock:
@@ -306,8 +315,17 @@ class GrpcTransport:
             raise TransportError(f"the request to {peer} timed out", reason="deadline", retriable=True)
         try:
             return await self._channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
+        except UntrustedPeerError as error:
+            if self._notices is not None:
+                self._notices.send(*error.cause.server)
+            raise TransportError(
+                f"cannot connect to {peer}: {error.cause}", reason="refused", retriable=False
+            ) from None
         except grpc.aio.AioRpcError as error:
-            raise _make_transport_error(peer, error.code(), error.details() or "") from None
+            details = error.details() or ""
+            if self._tls is None and details.startswith(CONNECT_FAILURE_PREFIX) and "Socket closed" in details:
+                details += "; this node has `plaintext` set, but the peer may require a secret"
+            raise _make_transport_error(peer, error.code(), details) from None
         except (asyncio.CancelledError, grpc.aio.UsageError):
             if self._running or is_cancelling():
                 raise

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -24,8 +24,10 @@ from gossiper_tools.kvstore.limits import LOCAL_NODES_MAX
 from peerkit.cli import (
     CommandGroup,
     configure_logging,
+    credential_options,
     escape_lines,
     format_examples,
+    get_credential_options,
     log_options,
     output_option,
     print_result,
@@ -38,9 +40,6 @@ if TYPE_CHECKING:
     from gossiper_tools.kvstore.client import KeyValueClient
 
 _F = TypeVar("_F", bound=Callable[..., Any])
-
-#: The key under which the Click context stores the values of ``--tls`` and ``--tls-roles``.
-_TLS_CONTEXT_KEY: Final = "kvstore.tls"
 
 
 def _parse_endpoint(_context: click.Context, _parameter: click.Parameter, text: str) -> str:
@@ -59,12 +58,8 @@ consistency_option = click.option(
 )
 
 
-def _store_tls_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
-    context.meta.setdefault(_TLS_CONTEXT_KEY, {})[parameter.name] = value
-
-
 def node_options(command: _F) -> _F:
-    """Add the options that configure the connection to a node: ``--node``, ``--timeout`` and those for TLS."""
+    """Add the options that configure the connection to a node: ``--node``, ``--timeout`` and the credentials."""
     command = click.option(
         "--timeout",
         "timeout_seconds",
@@ -74,26 +69,7 @@ def node_options(command: _F) -> _F:
         show_default=True,
         help="How long to wait for each response.",
     )(command)
-    command = click.option(
-        "--tls-roles",
-        metavar="URI=CLUSTER/ROLE,...",
-        default="",
-        envvar="KVSTORE_TLS_ROLES",
-        show_envvar=True,
-        expose_value=False,
-        callback=_store_tls_option,
-        help="Roles of foreign SPIFFE ids.",
-    )(command)
-    command = click.option(
-        "--tls",
-        type=click.Path(path_type=Path, exists=True, file_okay=False),
-        metavar="DIR",
-        envvar="KVSTORE_TLS",
-        show_envvar=True,
-        expose_value=False,
-        callback=_store_tls_option,
-        help="Client certificate directory, created by `gossiper tls client`.",
-    )(command)
+    command = credential_options(command)
     return click.option(
         "--node",
         metavar="HOST:PORT",
@@ -110,7 +86,7 @@ def connect(node: str, timeout_seconds: float) -> KeyValueClient:
     """Create a client for the current command. Use it as a context manager."""
     from gossiper_tools.kvstore.client import KeyValueClient
 
-    return KeyValueClient(node, timeout_seconds=timeout_seconds, **click.get_current_context().meta[_TLS_CONTEXT_KEY])
+    return KeyValueClient(node, timeout_seconds=timeout_seconds, **get_credential_options())
 
 
 @click.group(
@@ -214,7 +190,7 @@ Node i uses these ports for peers, clients and nodetool:
 \b
 Examples:
   kvstore cluster --nodes 5
-  kvstore cluster --secure --data ./cluster
+  kvstore cluster --data ./cluster
   kvstore cluster --base-port 0""",
 )
 @click.option(
@@ -232,7 +208,6 @@ Examples:
     metavar="DIR",
     help="Directory for the data of all nodes. By default, the data is deleted on exit.",
 )
-@click.option("--secure", is_flag=True, help="Use TLS, and create node and operator certificates in DIR/tls.")
 @click.option("--base-port", type=click.IntRange(0, 65_000), metavar="P", help="First port to use (see below).")
 @click.option("--interval-seconds", type=float, default=1.0, hidden=True)  # Tests shorten the gossip interval.
 @log_options("info")

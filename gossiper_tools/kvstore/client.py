@@ -6,10 +6,9 @@ A client connects to a single node, and any node can coordinate any request. Bot
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final, Self
 
 import grpc
@@ -21,7 +20,9 @@ from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from gossiper_tools.kvstore.wire import check_key, check_mutations, error_from_rpc
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, merge_options
-from peerkit.tls.credentials import Tls, TlsError
+from peerkit.tls.credentials import Tls
+from peerkit.tls.errors import TlsError
+from peerkit.tls.settings import SecuritySettings, load_credentials
 
 #: The default deadline of a call. It exceeds the node's own timeout, so that the client receives the node's error.
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
@@ -90,9 +91,9 @@ def _build_channel_options(timeout_seconds: float) -> dict[str, Any]:
     }
 
 
-def _load_tls(directory: str | Path | None, roles: str | Iterable[str]) -> Tls | None:
+def _load_credentials(settings: dict[str, Any]) -> Tls | None:
     try:
-        return None if directory is None else Tls(Path(directory), roles=roles)
+        return load_credentials(SecuritySettings(**settings))
     except TlsError as error:
         raise InvalidRequestError(str(error)) from None
 
@@ -119,13 +120,11 @@ class KeyValueClient:
         address: The ``host:port`` of a node's client listener.
         timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
             is unresponsive for this long plus 10 seconds.
-        tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
-            connection is not encrypted.
-        tls_roles: The roles of SPIFFE ids issued by another tool, as ``URI=CLUSTER/ROLE`` entries. They must include
-            the ids of this client and of the nodes.
+        **credentials: At most one of ``secret``, ``secret_file``, ``tls`` (with ``tls_roles``) and ``plaintext``, as in
+            :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 
     Raises:
-        InvalidRequestError: The certificate cannot be loaded.
+        InvalidRequestError: The secret or the certificate cannot be loaded.
 
     Example:
         This example needs a running cluster, such as the one that ``kvstore cluster`` starts.
@@ -142,13 +141,12 @@ class KeyValueClient:
         address: str,
         *,
         timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT,
-        tls: str | Path | None = None,
-        tls_roles: str | Iterable[str] = (),
+        **credentials: Any,
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
         options = merge_options(CHANNEL_OPTIONS, **_build_channel_options(timeout_seconds))
-        self._channel = open_blocking_channel(address, _load_tls(tls, tls_roles), options)
+        self._channel = open_blocking_channel(address, _load_credentials(credentials), options)
         self._stub = pb_grpc.KeyValueServiceStub(self._channel)
 
     def __enter__(self) -> Self:
@@ -274,13 +272,11 @@ class AsyncKeyValueClient:
         address: The ``host:port`` of a node's client listener.
         timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
             is unresponsive for this long plus 10 seconds.
-        tls: The directory that holds the client certificate, as created by ``gossiper tls client``. If None, the
-            connection is not encrypted.
-        tls_roles: The roles of SPIFFE ids issued by another tool, as ``URI=CLUSTER/ROLE`` entries. They must include
-            the ids of this client and of the nodes.
+        **credentials: At most one of ``secret``, ``secret_file``, ``tls`` (with ``tls_roles``) and ``plaintext``, as in
+            :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 
     Raises:
-        InvalidRequestError: The certificate cannot be loaded.
+        InvalidRequestError: The secret or the certificate cannot be loaded.
 
     Example:
         >>> import asyncio
@@ -307,13 +303,12 @@ class AsyncKeyValueClient:
         address: str,
         *,
         timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT,
-        tls: str | Path | None = None,
-        tls_roles: str | Iterable[str] = (),
+        **credentials: Any,
     ) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        credentials = _load_tls(tls, tls_roles)
-        self._stubs = Channels(credentials, pb_grpc.KeyValueServiceStub, **_build_channel_options(timeout_seconds))
+        tls = _load_credentials(credentials)
+        self._stubs = Channels(tls, pb_grpc.KeyValueServiceStub, **_build_channel_options(timeout_seconds))
 
     async def __aenter__(self) -> Self:
         """Return the client. It connects on the first request."""

@@ -26,6 +26,7 @@ from gossiper_tools.kvstore.limits import (
     SCRUB_PERIOD_SECONDS_MIN,
 )
 from peerkit.settings import SettingsError, build, read_toml
+from peerkit.tls.settings import copy_security_settings
 
 if TYPE_CHECKING:
     from antientropy.config import RepairConfig
@@ -80,9 +81,11 @@ class KvStoreConfig:
         request_timeout_seconds: The time allowed for a majority to acknowledge a write or to respond to a read.
         map_bytes_max: The maximum size of the row store on disk, in bytes.
         interval_seconds: The time between gossip rounds.
-        tls: The directory that holds the node certificate, as created by ``gossiper tls node``. If None, traffic is
-            not encrypted.
-        tls_optional: Whether to allow plaintext connections too, while a running cluster migrates to TLS.
+        secret: The secret of the cluster and its clients, as in :class:`gossiper.GossipConfig`. Without any of these
+            four settings, ``GOSSIPER_SECRET`` applies, or else the node is private to the current user.
+        secret_file: A file with the secret, or with one secret per line.
+        plaintext: Whether anyone who can connect may read and write all rows, without encryption.
+        tls: The directory that holds the node's own certificate, as created by ``gossiper tls node``.
         tls_roles: The roles of certificates that were issued by another tool, as ``URI=CLUSTER/ROLE`` entries.
         repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
         repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
@@ -140,10 +143,19 @@ class KvStoreConfig:
     request_timeout_seconds: float = _setting(5.0, "SECONDS", "How long a read or write waits for a majority.")
     map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "Maximum size of the row store on disk.")
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
-    tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
-        None, "DIR", "Node certificate directory, created by `gossiper tls node`. Without it, traffic is not encrypted."
+    # This setting has no option, because other users can read the arguments of a process.
+    secret: str | tuple[str, ...] | None = field(
+        default=None,
+        repr=False,
+        metadata={"metavar": "", "help": "The output of `gossiper secret`. Only available in the file."},
     )
-    tls_optional: bool = _setting(False, "", "Also allow plaintext, while a running cluster migrates to TLS.")
+    secret_file: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
+        None, "FILE", "File with the output of `gossiper secret`. Default: $GOSSIPER_SECRET, or private to this user."
+    )
+    plaintext: bool = _setting(False, "", "Let anyone read and write all rows, without encryption.")
+    tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
+        None, "DIR", "Node certificate directory, created by `gossiper tls node`, instead of a secret."
+    )
     tls_roles: tuple[str, ...] = _setting(
         (), "URI=CLUSTER/ROLE,...", "Roles for SPIFFE ids issued by another tool. Ids that are not listed get no role."
     )
@@ -239,13 +251,8 @@ class KvStoreConfig:
         """
         from gossiper import GossipConfig
 
-        values: dict[str, object] = {
-            name: getattr(self, name)
-            for name in (
-                *("cluster_name", "advertise", "seeds", "replace", "rejoin", "web_hosts"),
-                *("interval_seconds", "tls", "tls_optional", "tls_roles"),
-            )
-        }
+        shared_names = ("cluster_name", "advertise", "seeds", "replace", "rejoin", "web_hosts", "interval_seconds")
+        values: dict[str, object] = {name: getattr(self, name) for name in shared_names} | copy_security_settings(self)
         origins = {**{name: name for name in values}, "listen": "listen_peers"}
         values |= {
             "listen": self.listen_peers,
@@ -277,9 +284,6 @@ class KvStoreConfig:
 
         return RepairConfig(
             data_dir=self.data_dir / "repair",
-            tls=self.tls,
-            tls_optional=self.tls_optional,
-            tls_roles=self.tls_roles,
             version_at=version_at,
             version_time=version_to_seconds,
             scrub_period_seconds=self.scrub_period_seconds,
@@ -302,13 +306,13 @@ class KvStoreConfig:
         )
 
     def credentials(self) -> Tls | None:
-        """Load the node's certificate from the ``tls`` directory.
+        """Load the node's credentials.
 
         Returns:
-            The TLS credentials, or None if ``tls`` is not set.
+            The credentials, or None for plaintext.
 
         Raises:
-            ConfigError: The certificate files are missing or invalid.
+            ConfigError: The secret or the certificate is missing or invalid.
         """
         return self.gossip_config().credentials()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Generator, Iterator
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 
@@ -23,7 +22,8 @@ from gossiper_tools.nodetool.render import to_single_line
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import describe_connection_error
 from peerkit.rpc.unix_socket import is_listening, socket_path
-from peerkit.tls.credentials import Tls, TlsError
+from peerkit.tls.errors import TlsError
+from peerkit.tls.settings import SecuritySettings, load_credentials
 
 #: The maximum response size. gRPC's default is 4 MiB, but a view of 100,000 endpoints with ten values each is 40 MB.
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -57,9 +57,7 @@ class NodeClient:
     :class:`UnsupportedServiceError` if it lacks the service, and :class:`NodetoolError` if it reports a failure.
     """
 
-    def __init__(
-        self, host: str, port: int, timeout_seconds: float, tls: Path | None = None, tls_roles: str = ""
-    ) -> None:
+    def __init__(self, host: str, port: int, timeout_seconds: float, security: SecuritySettings) -> None:
         path = socket_path(port)
         try:
             use_unix_socket = not host and is_listening(path)
@@ -70,11 +68,11 @@ class NodeClient:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
-        if use_unix_socket or tls is None:
-            self._channel = grpc.insecure_channel(f"unix:{path}" if use_unix_socket else self.address, options=options)
+        if use_unix_socket:
+            self._channel = grpc.insecure_channel(f"unix:{path}", options=options)
         else:
             try:
-                self._channel = open_blocking_channel(self.address, Tls(tls, roles=tls_roles), options)
+                self._channel = open_blocking_channel(self.address, load_credentials(security), options)
             except TlsError as error:
                 raise NodetoolError(str(error), ExitStatus.USAGE) from None
         self._gossip = GossipAdminServiceStub(self._channel)

@@ -134,8 +134,6 @@ def format_info(
         format_field("Status", escape_unprintable(info.status) or "(none)"),
         format_field("Health", "serving" if info.serving else f"not serving: {escape_unprintable(info.health_reason)}"),
     ]
-    if local_member is not None and local_member.is_tls_optional:
-        lines.append(format_field("TLS", "optional: peers and clients need no certificate (tls_optional)"))
     for summary in replica_summaries:
         lines += [format_field("Keyspace", escape_unprintable(summary.keyspace))] if len(replica_summaries) > 1 else []
         lines += summary.format_lines()
@@ -153,7 +151,6 @@ def info_to_json(
         **message_to_dict(info),
         "native_transport_active": local_member is not None and local_member.values.get("RPC_READY") == "true",
         "load_bytes": None if load_bytes is None else int(load_bytes),
-        "tls_optional": local_member is not None and local_member.is_tls_optional,
         "generation_time": format_rfc3339(info.generation),
         "memory_resident_bytes": int(info.memory_resident_bytes),
         "tokens": [] if local_member is None else local_member.tokens,

@@ -73,11 +73,6 @@ class Member:
         return self.liveness[1] in {"up", "suspect"}
 
     @property
-    def is_tls_optional(self) -> bool:
-        """Whether the member has a certificate, but also accepts plaintext connections."""
-        return "tls_optional" in self.values.get("CAPABILITIES", "").split(",")
-
-    @property
     def load_bytes(self) -> float | None:
         """The LOAD state in bytes, or None if it is missing or invalid."""
         try:

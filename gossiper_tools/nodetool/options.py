@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import click
 
 from gossiper_tools.nodetool.errors import UnreachableError
-from peerkit.cli import format_examples, print_result, seconds
+from peerkit.cli import credential_options, format_examples, get_credential_options, print_result, seconds
 from peerkit.logs import format_rfc3339
 
 if TYPE_CHECKING:
     from gossiper_tools.nodetool.connection import NodeClient
 
-#: The environment variable that names the certificate directory. ``kvstore`` uses the same one.
-TLS_ENV_VAR: Final = "KVSTORE_TLS"
-TLS_ROLES_ENV_VAR: Final = "KVSTORE_TLS_ROLES"
 #: The default admin port, which is the same as Cassandra's JMX port.
 PORT_DEFAULT: Final = 7199
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
@@ -37,7 +33,7 @@ _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.
 _COMMON_OPTIONS_HELP: Final = """
 
 \b
-For -h, -p, --tls, --timeout and --output see 'nodetool --help'."""
+For -h, -p, credentials, --timeout and --output see 'nodetool --help'."""
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -51,10 +47,6 @@ class Options:
     port: int = PORT_DEFAULT
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
     output: Literal["text", "json"] = "text"
-    tls: Path | None = field(
-        default_factory=lambda: Path(os.environ[TLS_ENV_VAR]) if os.environ.get(TLS_ENV_VAR) else None
-    )
-    tls_roles: str = field(default_factory=lambda: os.environ.get(TLS_ROLES_ENV_VAR, ""))
 
     @property
     def json(self) -> bool:
@@ -94,8 +86,9 @@ pass_options = click.make_pass_decorator(Options, ensure=True)
 def connect(options: Options) -> NodeClient:
     """Create a client for the node specified by ``options``. Use it as a context manager."""
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
+    from peerkit.tls.settings import SecuritySettings  # noqa: PLC0415
 
-    return NodeClient(options.host, options.port, options.timeout_seconds, options.tls, options.tls_roles)
+    return NodeClient(options.host, options.port, options.timeout_seconds, SecuritySettings(**get_credential_options()))
 
 
 def _parse_host(text: str) -> str:
@@ -136,20 +129,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             help=f"How long to wait for a response.  [default: {TIMEOUT_SECONDS_DEFAULT:g}]",
             **common_kwargs,
         ),
-        click.option(
-            "--tls-roles",
-            metavar="URI=CLUSTER/ROLE,...",
-            help=f"Roles of foreign SPIFFE ids.  [env var: {TLS_ROLES_ENV_VAR}]",
-            **common_kwargs,
-        ),
-        click.option(
-            "--tls",
-            type=click.Path(path_type=Path, exists=True, file_okay=False),
-            metavar="DIR",
-            help="Operator certificate directory. In a cluster with TLS, this is required to connect to a remote "
-            f"node.  [env var: {TLS_ENV_VAR}]",
-            **common_kwargs,
-        ),
+        partial(credential_options, hidden=hidden),
         click.option(
             "-p",
             "--port",

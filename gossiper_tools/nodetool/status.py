@@ -135,11 +135,6 @@ def _build_notes(view: StatusView) -> list[str]:
         "start it, or run nodetool removenode"
         for host_id in sorted(absent_host_ids)
     ]
-    if open_members := [escape_unprintable(member.endpoint) for member in view.members if member.is_tls_optional]:
-        notes.append(
-            f"tls_optional is set on {len(open_members)} of {len(view.members)} nodes, which accept peers and clients "
-            f"without a certificate: {', '.join(open_members)}"
-        )
     if any(member.endpoint not in view.ownership for member in view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
@@ -170,7 +165,6 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "evidence_age_seconds": message_to_dict(member.view)["evidence_age_seconds"],
             "serving": member.serving,
             "health_reason": member.health_reason,
-            "tls_optional": member.is_tls_optional,
         }
         for member in view.members
     ]

@@ -20,8 +20,7 @@ import traceback
 import urllib.parse
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing, suppress
-from contextvars import ContextVar
+from contextlib import aclosing
 from functools import lru_cache, partial
 from typing import Any, Final, cast
 
@@ -31,9 +30,8 @@ from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.safe_parse import get_request_parser
-from peerkit.tls.credentials import CA_FILE, Tls
-from peerkit.tls.identity import OPERATOR, Identity
-from peerkit.tls.peers import PeerCertificate, find_rejection, read_peer_certificate
+from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
+from peerkit.tls.identity import OPERATOR
 
 #: The maximum number of concurrent reads per method. Small requests are already buffered, so they rarely wait.
 READS_MAX: Final = 4
@@ -55,9 +53,6 @@ PENALTY_SECONDS: Final = 1.0
 _PENALIZED_HOSTS_MAX: Final = 1_000
 #: The maximum number of callers' certificates to cache.
 _CERTIFICATE_CACHE_SIZE: Final = 4_096
-#: The only method that a revoked caller may call. It returns signed lists, from which a node learns why it is rejected.
-REVOCATION_METHOD: Final = "/gossiper.v1.RevocationService/FetchRevocations"
-_EXCLUDED_REASON: Final = "the certificate of this node has been revoked; use another node"
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 _MALFORMED_STATUS: Final = grpc.StatusCode.INVALID_ARGUMENT
@@ -70,10 +65,6 @@ _Abort = Callable[[], Coroutine[Any, Any, None]]
 #: A coroutine function that handles a call, given its request and its context.
 _Behavior = Callable[[Any, Any], Coroutine[Any, Any, Any]]
 
-#: The caller that :class:`Authorizer` admitted to the current call, or None without TLS. Reading it is much cheaper
-#: than asking gRPC for the certificate again.
-current_caller: Final[ContextVar[Identity | None]] = ContextVar("current_caller", default=None)
-
 logger = get_logger(__name__)
 
 
@@ -83,10 +74,11 @@ def get_peer_host(peer: str) -> str:
     return address.rpartition(":")[0] or peer
 
 
-def _get_caller_certificate(context: Any, tls: Tls) -> PeerCertificate | None:
+def _get_caller_certificate(context: Any) -> bytes | None:
+    """Return the DER certificate of the caller, or None if it has none."""
     # Do not use peer_identities(), in which a DNS name or a common name looks like a URI.
     pems = context.auth_context().get("x509_pem_cert")
-    return _read_pem(tls, pems[0]) if pems else None
+    return _decode_pem(pems[0]) if pems else None
 
 
 def _is_owner_socket(context: Any) -> bool:
@@ -99,85 +91,75 @@ def _is_owner_socket(context: Any) -> bool:
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
-def _read_pem(tls: Tls, pem: bytes) -> PeerCertificate:
-    return read_peer_certificate(tls, ssl.PEM_cert_to_DER_cert(pem.decode()))
+def _decode_pem(pem: bytes) -> bytes:
+    return ssl.PEM_cert_to_DER_cert(pem.decode())
 
 
 class Authorizer:
-    """Checks the cluster, role, expiry and revocation of each caller, and ends the calls of one that is revoked.
+    """Checks the credentials of each caller, and ends the calls of one that is denied. Use it in a single event loop.
 
     Args:
         tls: The credentials of this process.
         roles: The roles (``node``, ``client``, ``operator``) that may call.
-        allows_plaintext: A function that decides whether a call without a certificate is allowed. It receives the
-            address of the caller, as returned by ``context.peer()``. The owner's Unix socket is always allowed.
         checks_issuer: Whether to verify the caller's chain again, because the server may trust other CAs than ``tls``.
     """
 
-    def __init__(
-        self, tls: Tls, roles: Sequence[str], allows_plaintext: Callable[[str], bool], *, checks_issuer: bool = False
-    ) -> None:
+    def __init__(self, tls: Tls, roles: Sequence[str], *, checks_issuer: bool = False) -> None:
         self._checks_issuer = checks_issuer
         self._tls = tls
         self._roles = roles
-        self._allows_plaintext = allows_plaintext
         self._log_limiter = LogLimiter()
-        self._callers: dict[asyncio.Task[Any], Identity] = {}
-        """The caller of each call in progress, keyed by the task that handles it."""
-        tls.add_revocation_listener(self)
+        self._callers: dict[asyncio.Task[Any], bytes] = {}
+        """The caller's certificate for each call in progress, keyed by the task that handles it."""
+        self._is_deny_check_scheduled = False
 
-    def wrap(self, behavior: _Behavior, *, allows_revoked: bool = False) -> _Behavior:
+    def wrap(self, behavior: _Behavior) -> _Behavior:
         """Return a coroutine function that runs ``behavior`` only if, and only while, the caller is authorized."""
 
         async def handle_authorized_call(request: Any, context: Any) -> Any:
-            certificate = _get_caller_certificate(context, self._tls)
+            certificate = _get_caller_certificate(context)
             if certificate is None:
-                if not (self._allows_plaintext(context.peer()) or _is_owner_socket(context)):
-                    reason = "this service requires TLS with a client certificate"
+                if not _is_owner_socket(context):
+                    reason = "this service requires the secret or a client certificate"
                     await self._deny(context, reason, grpc.StatusCode.UNAUTHENTICATED)
                 return await behavior(request, context)
+            if reason := self._tls.find_rejection(certificate, self._roles):
+                await self._deny(context, reason)
+            if self._checks_issuer:
+                await self._check_issuer(context)
             task = cast("asyncio.Task[Any]", asyncio.current_task())
-            if certificate.identity is not None:  # This precedes the check, so that no revocation falls in between.
-                self._callers[task] = certificate.identity
+            self._callers[task] = certificate
+            self._schedule_deny_check()
             try:
-                if reason := find_rejection(self._tls, certificate, self._roles, allows_revoked=allows_revoked):
-                    await self._deny(context, reason)
-                if self._is_excluded() and not allows_revoked:
-                    await self._deny(context, _EXCLUDED_REASON)
-                if self._checks_issuer:
-                    await self._check_issuer(context)
-                current_caller.set(certificate.identity)
                 return await behavior(request, context)
             except asyncio.CancelledError:
-                if task not in self._callers:  # _cancel_call has removed it.
+                if task not in self._callers:  # _cancel_denied_calls has removed it.
                     task.uncancel()
-                    await self._deny(context, find_rejection(self._tls, certificate, self._roles) or _EXCLUDED_REASON)
+                    await self._deny(context, self._tls.find_rejection(certificate, self._roles))
                 raise
             finally:
                 self._callers.pop(task, None)
 
         return handle_authorized_call
 
-    def enforce_revocations(self) -> None:
-        """Abort the calls in progress of all revoked callers. This method is thread-safe."""
-        for task, caller in self._callers.copy().items():
-            if self._tls.is_revoked(caller) or self._is_excluded():
-                with suppress(RuntimeError):  # The event loop has been closed.
-                    task.get_loop().call_soon_threadsafe(self._cancel_call, task)
+    def _schedule_deny_check(self) -> None:
+        if not self._is_deny_check_scheduled and self._callers and self._tls.checks_identities:
+            self._is_deny_check_scheduled = True
+            asyncio.get_running_loop().call_later(DENY_CHECK_INTERVAL_SECONDS, self._cancel_denied_calls)
 
-    def _is_excluded(self) -> bool:
-        """Return True if this node is revoked. It then learns of no further revocations, so it must serve nobody."""
-        return bool(self._tls.revoked) and self._tls.is_revoked(self._tls.identity)
+    def _cancel_denied_calls(self) -> None:
+        self._is_deny_check_scheduled = False
+        for task, certificate in list(self._callers.items()):
+            if self._tls.is_denied(certificate):
+                del self._callers[task]
+                task.cancel()
+        self._schedule_deny_check()
 
     async def _check_issuer(self, context: Any) -> None:
         properties = context.auth_context()
         pems = b"".join((*properties["x509_pem_cert"], *properties.get("x509_pem_cert_chain", ())))
-        if reason := _find_issuer_error(pems, self._tls.current_files().contents[CA_FILE]):
+        if reason := _find_issuer_error(pems, self._tls.material.ca_bundle):
             await self._deny(context, reason)
-
-    def _cancel_call(self, task: asyncio.Task[Any]) -> None:
-        if self._callers.pop(task, None) is not None:
-            task.cancel()
 
     async def _deny(
         self, context: Any, reason: str, status: grpc.StatusCode = grpc.StatusCode.PERMISSION_DENIED
@@ -186,34 +168,26 @@ class Authorizer:
         await context.abort(status, f"access denied: {reason}")
 
 
-def require_tls(
-    server: grpc.aio.Server,
-    tls: Tls | None,
-    roles: Sequence[str],
-    allows_plaintext: Callable[[str], bool] = lambda _peer: False,
-) -> grpc.aio.Server:
+def require_tls(server: grpc.aio.Server, tls: Tls | None, roles: Sequence[str]) -> grpc.aio.Server:
     """Return a proxy for ``server`` whose services authorize their callers themselves, whoever created the server.
 
     Args:
         server: Any server that has not been started.
         tls: The credentials of this process. If None, ``server`` itself is returned.
         roles: The roles (``node``, ``client``, ``operator``) that may call.
-        allows_plaintext: As in :class:`Authorizer`. By default, every call without a certificate is rejected.
 
     Returns:
         An object to pass to a generated ``add_*Servicer_to_server`` function. Handlers must be asynchronous.
     """
     if tls is None:
         return server
-    return cast(
-        "grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, allows_plaintext, checks_issuer=True))
-    )
+    return cast("grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, checks_issuer=True)))
 
 
 def require_operator(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
     """Return a proxy for ``server`` on which to register an admin service, as with :func:`require_tls`.
 
-    Callers need an operator's certificate even while TLS is optional. Only the owner's Unix socket is exempt.
+    Callers need the secret or an operator's certificate. Only the owner's Unix socket is exempt.
     """
     return require_tls(server, tls, (OPERATOR,))
 
@@ -235,13 +209,11 @@ class _AuthorizingServer:
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
 def _find_issuer_error(pems: bytes, ca_bundle: bytes) -> str:
     """Return the reason why a PEM certificate and its intermediates do not lead to one of our CAs, or "" if they do."""
-    from cryptography import x509  # noqa: PLC0415 - an optional dependency
-
-    from peerkit.tls.chains import ChainError, encode_chain, verify_chain  # noqa: PLC0415 - imports cryptography
+    from peerkit.tls.chains import ChainError, find_path  # noqa: PLC0415 - imports cryptography, which is slow
 
     try:
-        verify_chain(encode_chain(list(dict.fromkeys(x509.load_pem_x509_certificates(pems)))), ca_bundle)
-    except (ChainError, ValueError) as error:
+        find_path(pems, ca_bundle)
+    except ChainError as error:
         return f"the certificate is not trusted: {error}"
     return ""
 
@@ -373,11 +345,11 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
                 finish_call(context)
 
         behavior = handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call
-        return self._make_handler(name, method, behavior)
+        return self._make_handler(method, behavior)
 
-    def _make_handler(self, name: str, method: Any, behavior: _Behavior) -> Any:
+    def _make_handler(self, method: Any, behavior: _Behavior) -> Any:
         if self._authorizer is not None:
-            behavior = self._authorizer.wrap(behavior, allows_revoked=name == REVOCATION_METHOD)
+            behavior = self._authorizer.wrap(behavior)
         make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )

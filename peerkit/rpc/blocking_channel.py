@@ -20,7 +20,14 @@ import grpc
 
 from peerkit.rpc.channels import format_target, get_connect_seconds
 from peerkit.tls.credentials import Tls
-from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX, Pin, PreflightError, should_retry, verify_server
+from peerkit.tls.preflight import (
+    CONNECT_FAILURE_PREFIX,
+    Pin,
+    PreflightError,
+    pin_without_preflight,
+    should_retry,
+    verify_server,
+)
 
 #: A function that makes a call on a channel, with a timeout in seconds.
 _Operation = Callable[[grpc.Channel, float], Any]
@@ -103,11 +110,11 @@ class _VerifiedChannel:
     def _invoke(self, timeout_seconds: float, operation: _Operation) -> Any:
         deadline, attempt = time.monotonic() + timeout_seconds, 0
         while True:
-            current = self._get_channel(deadline)
+            current = self._get_channel(deadline, is_retry=attempt > 0)
             try:
                 result = operation(current.channel, deadline - time.monotonic())
             except grpc.RpcError as error:
-                if not should_retry(error.code(), error.details() or "", attempt):
+                if not should_retry(current.pin, error.code(), error.details() or "", attempt):
                     raise
                 current.has_failed = True
                 attempt += 1
@@ -115,7 +122,7 @@ class _VerifiedChannel:
                 current.has_connected = True
                 return result
 
-    def _get_channel(self, deadline: float) -> _PinnedChannel:
+    def _get_channel(self, deadline: float, *, is_retry: bool) -> _PinnedChannel:
         if self._is_closed:
             raise ValueError("the channel is closed")
         if not self._lock.acquire(timeout=max(deadline - time.monotonic(), 0)):
@@ -127,7 +134,9 @@ class _VerifiedChannel:
             # gRPC closes the old channel when the calls of other threads have finished and it is no longer referenced.
             self._current = None
             failed_pin = current.pin if current and current.has_failed and not current.has_connected else None
-            pin = self._verify(deadline, failed_pin)
+            pin = None if is_retry else pin_without_preflight(self._tls, self._endpoint)
+            if pin is None:
+                pin = self._verify(deadline, failed_pin)
             credentials, options = pin.make_credentials()
             channel = grpc.secure_channel(format_target(pin.address), credentials, [*self._options, *options])
             self._current = _PinnedChannel(pin, channel)

@@ -13,7 +13,6 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 import asyncio
 import dataclasses
 import errno
-import ipaddress
 import logging
 import os
 import resource
@@ -21,11 +20,10 @@ import socket
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
-from weakref import WeakKeyDictionary
 
 import grpc
 import grpc.aio
@@ -34,14 +32,16 @@ from google.protobuf.message import Message
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
 from peerkit.rpc.unix_socket import claim_socket
-from peerkit.tls.credentials import Tls
-from peerkit.tls.dual_port import DualPortProxy
+from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
+from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.preflight import (
     CONNECT_FAILURE_PREFIX,
+    SERVER_HANDSHAKE_SECONDS,
+    HandshakeError,
     Pin,
     PreflightError,
-    remember_rejection,
+    pin_without_preflight,
     should_retry,
     verify_server,
 )
@@ -80,8 +80,8 @@ SERVER_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
         "grpc.so_reuseport": 0,
         # Otherwise gRPC would buffer megabytes of a request before the handler starts to read it.
         "grpc.http2.bdp_probe": 0,
-        # Close a connection after 3 s without a handshake, or after 10 minutes without a call.
-        "grpc.server_handshake_timeout_ms": 3_000,
+        "grpc.server_handshake_timeout_ms": SERVER_HANDSHAKE_SECONDS * 1000,
+        # Close a connection after 10 minutes without a call.
         "grpc.max_connection_idle_ms": 600_000,
     }
 )
@@ -93,8 +93,6 @@ CONNECTION_AGE_OPTIONS: Final[Mapping[str, int]] = MappingProxyType(
 )
 #: gRPC's default deadline of a connection attempt.
 _CONNECT_MS_DEFAULT: Final = 20_000
-#: How long a new channel may stay idle before it is assumed to have lost its connection.
-_NEW_CHANNEL_SECONDS: Final = 1.0
 #: The connection limit of a listener is the process's file descriptor limit divided by this number.
 _FILE_LIMIT_DIVISOR: Final = 4
 #: The maximum number of connections to one listener. Each uses about 20 kB.
@@ -112,9 +110,6 @@ _ADVICE_BY_ERRNO: Final = {
 
 _T = TypeVar("_T")
 
-#: The proxy of each server that accepts both TLS and plaintext.
-_proxies: Final[WeakKeyDictionary[grpc.aio.Server, DualPortProxy]] = WeakKeyDictionary()
-
 
 class ListenError(Exception):
     """A server cannot listen on its address. The message states the cause and how to fix it."""
@@ -122,6 +117,15 @@ class ListenError(Exception):
 
 class PortInUseError(ListenError):
     """Another process is already listening on the port."""
+
+
+class UntrustedPeerError(grpc.aio.AioRpcError):
+    """A call was not sent, because the credentials of the two sides do not match. Its status is ``UNAVAILABLE``."""
+
+    def __init__(self, cause: HandshakeError) -> None:
+        details = f"{CONNECT_FAILURE_PREFIX}; last error: {cause}"
+        super().__init__(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+        self.cause = cause
 
 
 def _prepare_grpc() -> None:
@@ -140,14 +144,12 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
     return prefix != "ExecuteBatchError" or not method.startswith(("gossiper.", "kvstore.", "antientropy."))
 
 
-def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = None, **options: int) -> grpc.aio.Channel:
-    """Open a channel to an endpoint. The channel connects on its first call.
-
-    It does not check the server's cluster, role or revocation. Use :class:`Channels` to call a peer.
+def open_channel(endpoint: str, pin: Pin | None = None, **options: int) -> grpc.aio.Channel:
+    """Open a channel, which connects on its first call. Use :class:`Channels` to call a peer.
 
     Args:
         endpoint: The ``host:port`` to connect to. An IPv6 address must be in brackets.
-        credentials: The credentials from :class:`peerkit.tls.credentials.Tls`, or None for plaintext.
+        pin: The credentials and the address for ``endpoint``, or None for plaintext.
         options: Additional gRPC options, without the ``grpc.`` prefix.
 
     Returns:
@@ -155,9 +157,10 @@ def open_channel(endpoint: str, credentials: grpc.ChannelCredentials | None = No
     """
     _prepare_grpc()
     all_options = merge_options(CHANNEL_OPTIONS, **options)
-    if credentials is None:
+    if pin is None:
         return grpc.aio.insecure_channel(format_target(endpoint), options=all_options)
-    return grpc.aio.secure_channel(format_target(endpoint), credentials, options=all_options)
+    credentials, pin_options = pin.make_credentials()
+    return grpc.aio.secure_channel(format_target(pin.address), credentials, options=[*all_options, *pin_options])
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -168,27 +171,28 @@ class _Link:
     channel: grpc.aio.Channel
     stub: Any
     pin: Pin | None
-    opened_at: float
     active_calls: int = 0
     has_connected: bool = False
-    rejection: str = ""
-    """The reason why the channel was closed during its calls, if the server was revoked."""
+    is_denied: bool = False
+    """Whether the channel was closed during its calls, because the server was put on the deny list."""
 
-    def raise_if_rejected(self) -> None:
-        """Report a call that a revocation has cancelled as a failed call, unless its task was cancelled too."""
-        if self.rejection and not is_cancelling():
-            raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, self.rejection) from None
+    def raise_if_denied(self) -> None:
+        """Report a call that the deny list has cancelled as a failed call, unless its task was cancelled too."""
+        if self.is_denied and not is_cancelling():
+            raise _make_rpc_error(
+                grpc.StatusCode.UNAVAILABLE, f"the certificate of {self.endpoint} is denied"
+            ) from None
 
 
 class Channels:
     """A pool with one persistent channel per peer. Use it in a single event loop.
 
-    With TLS, no request is sent unless the server is a node of the same cluster, with a certificate that is valid for
-    its host and has not been revoked. A revocation cancels the calls in progress.
-    Channels are reopened when either side renews its certificate.
+    No request is sent unless the server has the secret, or a node certificate of the same cluster that is valid for
+    its host and is not denied. Putting it on the deny list cancels the calls in progress. Channels are reopened when
+    either side renews its certificate.
 
     Args:
-        tls: The TLS credentials, such as ``GossipConfig.credentials()``, or None for plaintext.
+        tls: The credentials, such as ``GossipConfig.credentials()``, or None for plaintext.
         stub: A generated stub class. If given, the pool provides stubs instead of channels.
         channels_max: The maximum number of channels. Beyond this, the least recently used idle ones are closed.
         get_aliases: A function that returns the other host names that the certificate of an endpoint may have.
@@ -205,7 +209,7 @@ class Channels:
 
     def __init__(
         self,
-        tls: Tls | None = None,
+        tls: Tls | None,
         stub: Callable[[grpc.aio.Channel], Any] | None = None,
         *,
         channels_max: int = _CONNECTIONS_MAX,
@@ -223,10 +227,8 @@ class Channels:
         """The current links, and the replaced ones whose calls have not finished yet."""
         self._preflights: dict[str, asyncio.Task[_Link | PreflightError]] = {}
         self._close_tasks: set[asyncio.Task[None]] = set()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_deny_check_scheduled = False
         self._is_closed = False
-        if tls is not None:
-            tls.add_revocation_listener(self)
 
     @property
     def endpoints(self) -> Collection[str]:
@@ -276,14 +278,14 @@ class Channels:
             The result of ``operation``.
 
         Raises:
-            grpc.aio.AioRpcError: If the call fails, or if the peer cannot be verified or is revoked meanwhile.
+            grpc.aio.AioRpcError: If the call fails, or if the peer cannot be verified or is denied meanwhile.
             grpc.aio.UsageError: If the pool has been closed.
         """  # noqa: DOC501 - a cancellation is only passed on
         link, result = await self._start(endpoint, operation, timeout_seconds, ())
         try:
             yield result
         except asyncio.CancelledError:
-            link.raise_if_rejected()
+            link.raise_if_denied()
             raise
         finally:
             self._release(link)
@@ -315,12 +317,6 @@ class Channels:
         while tasks := {*self._preflights.values(), *self._close_tasks}:
             await asyncio.wait(tasks)
 
-    def enforce_revocations(self) -> None:
-        """Close the channels to revoked servers, and cancel their calls. This method is thread-safe."""
-        if self._loop is not None:
-            with suppress(RuntimeError):  # The event loop has been closed.
-                self._loop.call_soon_threadsafe(self._close_revoked_links)
-
     async def _start(
         self,
         endpoint: str,
@@ -331,12 +327,18 @@ class Channels:
         """Run ``operation``. Return its result and its link, which the caller must release."""
         deadline, attempt, failed_pin = time.monotonic() + timeout_seconds, 0, None
         while True:
-            link = self._find_link(endpoint) or await self._connect(endpoint, deadline, failed_pin)
+            link = self._find_link(endpoint)
+            if link is None and attempt == 0:
+                link = self._open_without_preflight(endpoint)
+            if link is None:
+                link = await self._connect(endpoint, deadline, failed_pin)
             link.active_calls += 1
             try:
                 result = await operation(link.stub, deadline - time.monotonic())
             except grpc.aio.AioRpcError as error:
-                is_retried = link.pin is not None and should_retry(error.code(), error.details() or "", attempt)
+                is_retried = link.pin is not None and should_retry(
+                    link.pin, error.code(), error.details() or "", attempt
+                )
                 if is_retried or error.code() in forget_on:
                     self._retire(link)
                 self._release(link)
@@ -345,7 +347,7 @@ class Channels:
                 attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
             except BaseException:
                 self._release(link)
-                link.raise_if_rejected()
+                link.raise_if_denied()
                 raise
             else:
                 link.has_connected = True
@@ -359,29 +361,39 @@ class Channels:
             for idle_link in [other for other in self._links.values() if not other.active_calls][:surplus_count]:
                 self._retire(idle_link)
 
-    def _close_revoked_links(self) -> None:
+    def _schedule_deny_check(self) -> None:
+        if not self._is_deny_check_scheduled and self._open_links and self._tls and self._tls.checks_identities:
+            self._is_deny_check_scheduled = True
+            asyncio.get_running_loop().call_later(DENY_CHECK_INTERVAL_SECONDS, self._close_denied_links, self._tls)
+
+    def _close_denied_links(self, tls: Tls) -> None:
+        self._is_deny_check_scheduled = False
         for link in self._open_links:
-            if self._tls is not None and link.pin is not None and link.pin.is_revoked(self._tls):
-                link.rejection = link.pin.find_rejection(self._tls)
-                remember_rejection(self._tls, link.endpoint)
+            if link.pin is not None and not link.is_denied and any(map(tls.is_denied, link.pin.certificates)):
+                link.is_denied = True
                 self._retire(link)
                 self._start_closing(link)
+        self._schedule_deny_check()
 
     def _find_link(self, endpoint: str) -> _Link | None:
-        """Return the link to ``endpoint``, or None if a pre-flight is needed first."""
+        """Return the link to ``endpoint``, or None if it has none that may still be used."""
         if self._is_closed:
             raise grpc.aio.UsageError("the channel pool is closed")
         link = self._links.get(endpoint)
         if link is None:
-            return self._open_link(endpoint, None) if self._tls is None else None
-        # A plaintext peer that has closed its connection may have restarted with TLS.
-        if (self._tls is not None and link.pin is not None) and (
-            not link.pin.is_current(self._tls) or (not link.pin.certificates and _has_lost_connection(link))
-        ):
+            return None
+        if self._tls is not None and link.pin is not None and not link.pin.is_current(self._tls):
             self._retire(link)
             return None
         self._links.move_to_end(endpoint)
         return link
+
+    def _open_without_preflight(self, endpoint: str) -> _Link | None:
+        """Return a new link to ``endpoint``, or None if a pre-flight must come first."""
+        if self._tls is None:
+            return self._open_link(endpoint, None)
+        pin = pin_without_preflight(self._tls, endpoint)
+        return None if pin is None else self._open_link(endpoint, pin)
 
     async def _connect(self, endpoint: str, deadline: float, failed_pin: Pin | None) -> _Link:
         """Wait for a pre-flight. All callers share it, and it outlives them, so that a slow peer is reached later."""
@@ -394,10 +406,12 @@ class Channels:
             if task.cancelled():
                 raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, "the channel was closed while connecting")
             if task.done() and isinstance(error := task.result(), PreflightError):
+                if isinstance(error, HandshakeError):
+                    raise UntrustedPeerError(error)
                 raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, f"{CONNECT_FAILURE_PREFIX}; last error: {error}")
             if time.monotonic() >= deadline:
                 raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded while connecting")
-            if link := self._find_link(endpoint):  # The server may have been revoked since its handshake.
+            if link := self._find_link(endpoint):  # The server may have been denied since its handshake.
                 return link
 
     async def _run_preflight(self, endpoint: str, failed_pin: Pin | None) -> _Link | PreflightError:
@@ -410,17 +424,12 @@ class Channels:
         return self._open_link(endpoint, pin)
 
     def _open_link(self, endpoint: str, pin: Pin | None) -> _Link:
-        self._loop = asyncio.get_running_loop()
-        if pin is None or not pin.certificates:
-            channel = open_channel(endpoint, None, **self._options)
-        else:
-            _prepare_grpc()
-            credentials, pin_options = pin.make_credentials()
-            options = [*merge_options(CHANNEL_OPTIONS, **self._options), *pin_options]
-            channel = grpc.aio.secure_channel(format_target(pin.address), credentials, options=options)
+        self.forget(endpoint)  # Another call may have opened a link during the pre-flight.
+        channel = open_channel(endpoint, pin, **self._options)
         stub = channel if self._stub is None else self._stub(channel)
-        link = self._links[endpoint] = _Link(endpoint, channel, stub, pin, time.monotonic())
+        link = self._links[endpoint] = _Link(endpoint, channel, stub, pin)
         self._open_links.add(link)
+        self._schedule_deny_check()
         return link
 
     def _retire(self, link: _Link) -> None:
@@ -438,13 +447,6 @@ class Channels:
         task = asyncio.create_task(close())
         self._close_tasks.add(task)
         task.add_done_callback(self._close_tasks.discard)
-
-
-def _has_lost_connection(link: _Link) -> bool:
-    state = link.channel.get_state()
-    if state is grpc.ChannelConnectivity.IDLE:
-        return link.has_connected or time.monotonic() - link.opened_at > _NEW_CHANNEL_SECONDS
-    return state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
 
 def _make_rpc_error(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:
@@ -472,9 +474,9 @@ def new_server(
     Args:
         calls_max: The maximum number of concurrent calls. A single service may use three quarters of them. Further
             calls are rejected with ``RESOURCE_EXHAUSTED``.
-        tls: The TLS credentials that the server will listen with, or None for plaintext. Callers must have a
-            certificate of the same cluster, unless they use a Unix socket or TLS is optional.
-        roles: The roles (``node``, ``client``, ``operator``) that may call over TLS.
+        tls: The credentials that the server will listen with, or None for plaintext. Callers need the secret or a
+            certificate of the same cluster, unless they use the owner's Unix socket.
+        roles: The roles (``node``, ``client``, ``operator``) that may call. The holder of a secret has all of them.
         on_malformed: A callback that receives the full method name of each request that cannot be read or parsed.
         options: Additional gRPC options, without the ``grpc.`` prefix, such as ``max_connection_idle_ms=1000``.
 
@@ -486,7 +488,7 @@ def new_server(
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
-    authorizer = None if tls is None else Authorizer(tls, roles, lambda peer: tls.optional or peer.startswith("unix:"))
+    authorizer = None if tls is None else Authorizer(tls, roles)
     return grpc.aio.server(
         interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, authorizer, on_malformed)],
         options=merge_options(SERVER_OPTIONS, **options),
@@ -512,7 +514,7 @@ def format_target(endpoint: str) -> str:
     return f"ipv4:{endpoint}" if host.replace(".", "").isdigit() else f"dns:///{endpoint}"
 
 
-async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None, *, tls_only: bool = False) -> str:
+async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str:
     """Bind a server to an endpoint.
 
     A host name is bound on all of its addresses, so that every peer can connect.
@@ -521,31 +523,32 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None,
         server: A server that has not been started.
         endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
             the current user can reach.
-        tls: The TLS credentials, or None for plaintext.
-        tls_only: Whether to accept only TLS connections even while ``tls`` is optional.
+        tls: The credentials, or None for plaintext.
 
     Returns:
         The endpoint with the port that was bound, or ``unix:PATH`` for a Unix socket.
 
     Raises:
-        ListenError: If the port is in use or the address does not belong to this machine.
+        ListenError: If the port is in use, if the address does not belong to this machine, or if it is reachable from
+            other machines while no secret is set.
     """  # noqa: DOC501 - make_listen_error returns a ListenError
     host, _, port_text = endpoint.rpartition(":")
     port = int(port_text)
     if not host:
         return _listen_on_unix_socket(server, port)
+    try:
+        if tls is not None:
+            tls.check_listener(endpoint)
+    except TlsError as error:
+        raise ListenError(str(error)) from None
     unavailable_error: OSError | None = None
     is_bound = False
     credentials = None if tls is None else tls.server_credentials()
-    proxy = None
-    if tls is not None and tls.optional and not tls_only and credentials is not None:
-        proxy = _proxies.get(server) or DualPortProxy(server, credentials)
-        _proxies[server] = proxy
-    for address in await _resolve_host(host, port):
+    for address in await resolve_listen_host(host, port):
         address_text = f"[{address}]" if ":" in address else address
         try:
             _try_to_bind(address, port)
-            port = await _add_port(server, address, port, credentials, proxy)
+            port = _add_port(server, address, port, credentials)
         except OSError as error:
             if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 raise make_listen_error(f"{address_text}:{port}", error.errno) from error
@@ -559,24 +562,13 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None = None,
     return f"{host}:{port}"
 
 
-async def _add_port(
-    server: grpc.aio.Server,
-    address: str,
-    port: int,
-    credentials: grpc.ServerCredentials | None,
-    proxy: DualPortProxy | None,
-) -> int:
+def _add_port(server: grpc.aio.Server, address: str, port: int, credentials: grpc.ServerCredentials | None) -> int:
     """Bind ``server`` to one IP address, and return the port."""
     target = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     if port:
         register_listener(server, (address, port))  # in advance, because another thread may fork at any moment
     try:
-        if proxy is not None:
-            port = await proxy.listen(address, port)
-        elif credentials is None:
-            port = server.add_insecure_port(target)
-        else:
-            port = server.add_secure_port(target, credentials)
+        port = server.add_insecure_port(target) if credentials is None else server.add_secure_port(target, credentials)
     except BaseException:
         unregister_listeners(server, (address, port))
         raise
@@ -606,7 +598,7 @@ def describe_connection_error(details: str) -> str:
     if "Connection refused" in details:
         return "connection refused; is the node running?"
     if "Socket closed" in details:
-        return "the server closed the connection; if it uses TLS, pass --tls with a certificate that it accepts"
+        return "the server closed the connection; unless it uses plaintext too, it needs its secret or a certificate"
     if "HTTP/2" in details:
         return "the server does not speak gRPC; is that the right port?"
     if "resolv" in details or "resolution" in details:
@@ -614,29 +606,17 @@ def describe_connection_error(details: str) -> str:
     return details.rpartition("last error: ")[2].splitlines()[0] if details else "connection lost"
 
 
-def is_loopback(host: str) -> bool:
-    """Return True if ``host`` is a loopback address or ``localhost``."""
-    with suppress(ValueError):
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    return host == "localhost"
-
-
 async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:
     """Reject new calls, give calls in progress ``grace_seconds`` to finish, and wait for gRPC's tasks to exit."""
-    proxy = _proxies.pop(server, None)
-    if proxy is not None:
-        proxy.stop_accepting()
     await server.stop(grace_seconds)
-    if proxy is not None:
-        await proxy.close()
     unregister_listeners(server)
     for _ in range(_LOOP_ITERATIONS_AFTER_STOP):
         await asyncio.sleep(0)
 
 
-async def _resolve_host(host: str, port: int) -> list[str]:
+async def resolve_listen_host(host: str, port: int) -> list[str]:
     """Return all IP addresses of ``host``, which may itself be an IP address."""
-    if host.startswith("[") or host.replace(".", "").isdigit():
+    if ":" in host or host.replace(".", "").isdigit():
         return [host.strip("[]")]
     try:
         address_infos = await asyncio.get_running_loop().getaddrinfo(

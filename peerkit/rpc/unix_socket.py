@@ -11,12 +11,12 @@ import errno
 import os
 import random
 import socket
-import stat
 import struct
 import sys
-import tempfile
 from pathlib import Path
 from typing import Final
+
+from peerkit.user_directory import check_private, get_temporary_directory
 
 #: The timeout for probing a socket. A hung process still counts as listening.
 _CONNECT_TIMEOUT_SECONDS: Final = 1.0
@@ -27,7 +27,7 @@ _UCRED: Final = struct.Struct("iII")
 
 def socket_path(port: int) -> Path:
     """Return the path of the socket for ``port``. The socket may not exist."""
-    return Path(tempfile.gettempdir()) / f"gossiper-{os.getuid()}" / f"admin:{port}"
+    return get_temporary_directory() / f"admin:{port}"
 
 
 def is_listening(path: Path) -> bool:
@@ -37,8 +37,8 @@ def is_listening(path: Path) -> bool:
         PermissionError: If another user controls the socket, its directory or the process that listens on it.
     """
     try:
-        _check_private(path.parent, forbidden_mode=0o077)
-        _check_private(path, forbidden_mode=0o022)
+        check_private(path.parent, forbidden_mode=0o077)
+        check_private(path, forbidden_mode=0o022)
     except (FileNotFoundError, NotADirectoryError):
         return False
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
@@ -51,24 +51,9 @@ def is_listening(path: Path) -> bool:
             return error.errno is not None  # There is no errno if the path is too long for a socket.
         if sys.platform == "linux":
             _, uid, _ = _UCRED.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
-            if uid != os.getuid():
+            if uid != os.geteuid():
                 raise PermissionError(f"the process that listens on {path} belongs to another user (uid {uid})")
         return True
-
-
-def _check_private(path: Path, *, forbidden_mode: int) -> None:
-    """Check that ``path`` belongs to the current user, is not a link, and has none of the bits of ``forbidden_mode``.
-
-    Raises:
-        PermissionError: If it does not.
-    """
-    status = path.lstat()
-    if stat.S_ISLNK(status.st_mode):
-        raise PermissionError(f"{path} is a symbolic link")
-    if status.st_uid != os.getuid():
-        raise PermissionError(f"{path} belongs to another user (uid {status.st_uid})")
-    if status.st_mode & forbidden_mode:
-        raise PermissionError(f"{path} is accessible to other users (mode {stat.S_IMODE(status.st_mode):o})")
 
 
 def claim_socket(port: int) -> Path:

@@ -1,4 +1,4 @@
-"""Implements the cluster's certificate authority (CA), which issues the certificates for ``peerkit.tls.credentials``.
+"""Implements the cluster's certificate authority (CA), which issues the certificates for ``peerkit.tls.certificates``.
 
 Anyone who has the CA key, ``ca.key``, can join the cluster. Nodes do not need that file.
 """
@@ -15,17 +15,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, cast
 
-try:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        "issuing certificates requires the cryptography package: pip install 'gossiper[tls]'", name=error.name
-    ) from None
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from peerkit.tls.credentials import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError
+from peerkit.tls.certificates import CA_FILE, CERTIFICATE_FILE, KEY_FILE
+from peerkit.tls.deny_list import DENY_FILE
+from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE, Identity, format_identity_uri, read_identity
 
 CA_KEY_FILE: Final = "ca.key"
@@ -89,12 +86,13 @@ def issue_certificate(
 ) -> Identity:
     """Issue a certificate, and write ``ca.crt``, ``tls.crt`` and ``tls.key`` to ``target``.
 
+    A deny list in ``ca_directory`` is copied too, so that a new node does not admit what the others deny.
+
     Args:
         ca_directory: The directory that contains the CA's certificate and key.
         target: The output directory, which is created if necessary. A certificate that it contains is renewed.
         role: ``node``, ``client`` or ``operator``.
-        name: The name of the holder. A node may use its name as a host id. Defaults to the name in the existing
-            certificate, or to a new UUID.
+        name: The name of the holder. Defaults to the name in the existing certificate, or to a new UUID.
         hosts: The host names and IP addresses at which peers reach the node. A name may start with ``*.``.
         days: The validity period in days.
 
@@ -109,6 +107,9 @@ def issue_certificate(
         ca_bundle = (ca_directory / CA_FILE).read_bytes()
         issuer = x509.load_pem_x509_certificate(ca_bundle)
         issuer_key = serialization.load_pem_private_key((ca_directory / CA_KEY_FILE).read_bytes(), None)
+        shared_files = {CA_FILE: ca_bundle}
+        if (ca_directory / DENY_FILE).exists():
+            shared_files[DENY_FILE] = (ca_directory / DENY_FILE).read_bytes()
     except (OSError, ValueError) as error:
         raise TlsError(f"cannot load a CA from {ca_directory} ({error}); create one with `gossiper tls init`") from None
     cluster = _get_cluster_name(issuer)
@@ -127,7 +128,7 @@ def issue_certificate(
         .sign(cast("ec.EllipticCurvePrivateKey", issuer_key), hashes.SHA256())
     )
     pem = certificate.public_bytes(serialization.Encoding.PEM)
-    _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, CA_FILE: ca_bundle})
+    _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, **shared_files})
     return cast("Identity", read_identity(certificate.public_bytes(serialization.Encoding.DER)))
 
 

@@ -1,4 +1,4 @@
-"""Derives the identity of a certificate's holder, and decides which hosts and host ids the holder may use.
+"""Derives the identity of a certificate's holder, and the hosts that it is valid for.
 
 The cluster, the role and the name come from the certificate's only URI, which is ``spiffe://CLUSTER/ROLE/NAME``. URIs
 of any other form get their cluster and role from the ``tls_roles`` setting (see :func:`parse_roles`).
@@ -6,11 +6,9 @@ of any other form get their cluster and role from the ``tls_roles`` setting (see
 
 from __future__ import annotations
 
-import hashlib
 import ipaddress
 import re
 import urllib.parse
-import uuid
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,11 +24,8 @@ _ROLES: Final = (NODE, CLIENT, OPERATOR)
 RoleMap = tuple[tuple[str, str, str], ...]
 
 _NATIVE_URI_PATTERN: Final = re.compile(rf"spiffe://([^/]+)/({'|'.join(_ROLES)})/([^/]+)")
-_SUBJECT_PATTERN: Final = re.compile(r"sha256:[0-9a-f]{64}|spiffe://[!-~]{1,2039}")
 _ROLE_ENTRY_PATTERN: Final = re.compile(rf"(spiffe://[^/\s*=]+(?:/[^/\s*=]+)+)\s*=\s*([^=]+)/({'|'.join(_ROLES)})")
 
-#: The number of hexadecimal digits at the end of a host id that bind it to a URI. They follow the UUID's variant.
-_TAG_DIGITS: Final = 15
 #: The maximum number of parsed certificates to cache.
 _CACHE_SIZE: Final = 4096
 
@@ -47,7 +42,9 @@ class Identity:
     """The host names and IP addresses in the certificate, in canonical form. A name may start with a wildcard."""
     uri: str
     key_id: str
-    """``sha256:`` and the hash of the public key. Anybody can alter the hash of an ECDSA certificate, but not this."""
+    """The hash of the public key."""
+    expires_at: float
+    """The end of the validity period, in seconds since the epoch."""
 
     def __str__(self) -> str:
         return self.uri
@@ -61,18 +58,6 @@ class Identity:
             return str(ipaddress.ip_address(host.strip("[]"))) in self.hosts
         label, _, parent = host.lower().partition(".")
         return host.lower() in self.hosts or bool(label and "." in parent and f"*.{parent}" in self.hosts)
-
-    def make_host_id(self, random_id: str) -> str:
-        """Return a copy of the UUID ``random_id`` whose last digits bind it to this identity."""
-        return str(uuid.UUID(uuid.UUID(random_id).hex[:-_TAG_DIGITS] + self._tag))
-
-    def can_use_host_id(self, host_id: str) -> bool:
-        """Return True if this is a node whose name is ``host_id``, or for which :meth:`make_host_id` made it."""
-        return self.role == NODE and (host_id == self.name or host_id.replace("-", "").endswith(self._tag))
-
-    @property
-    def _tag(self) -> str:
-        return hashlib.sha256(self.uri.encode()).hexdigest()[:_TAG_DIGITS]
 
 
 def format_identity_uri(*parts: str) -> str:
@@ -130,15 +115,14 @@ def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
 
     If ``roles`` is not empty, only the URIs in it have an identity. The certificate of a CA never has one.
     """
-    from cryptography import x509  # noqa: PLC0415 - an optional dependency
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat  # noqa: PLC0415
+    from cryptography import x509  # noqa: PLC0415 - slow to import, and validating settings does not need it
 
-    from peerkit.tls.chains import PARSE_ERRORS, is_authority  # noqa: PLC0415
+    from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority  # noqa: PLC0415
 
     try:
         certificate = x509.load_der_x509_certificate(der)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        key_id, expires_at = get_key_id(certificate), certificate.not_valid_after_utc.timestamp()
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     except (*PARSE_ERRORS, x509.ExtensionNotFound):
         return None
@@ -148,13 +132,7 @@ def read_identity(der: bytes, roles: RoleMap = ()) -> Identity | None:
     # A DNS name that looks like an IP address does not make the certificate valid for that address (RFC 9525).
     dns_names = [name for name in names.get_values_for_type(x509.DNSName) if not _is_ip_address(name)]
     hosts = (*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names)
-    key_id = f"sha256:{hashlib.sha256(key).hexdigest()}"
-    return Identity(*holder, tuple(host.lower() for host in hosts), canonicalize_uri(uri, roles), key_id)
-
-
-def is_subject(text: str) -> bool:
-    """Return True if ``text`` has the syntax of a key id or of a SPIFFE URI, so that it can be revoked."""
-    return _SUBJECT_PATTERN.fullmatch(text) is not None
+    return Identity(*holder, tuple(host.lower() for host in hosts), canonicalize_uri(uri, roles), key_id, expires_at)
 
 
 def canonicalize_uri(uri: str, roles: RoleMap) -> str:

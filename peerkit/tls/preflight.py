@@ -1,9 +1,11 @@
 """Verifies a server with a TLS handshake of its own, before gRPC connects to it.
 
-grpc-python lets a client check only the server's host name, not its cluster, role or revocation. A caller therefore
+grpc-python lets a client check only the server's host name, not its cluster, role or denial. A caller therefore
 makes a *pre-flight* handshake first, checks the certificate, and then *pins* it: the gRPC channel trusts that
 certificate instead of the CAs. If the server later presents another one, gRPC fails to connect without having sent a
 request, and the caller repeats the pre-flight. A CA certificate has no identity, so it is never pinned.
+
+With a secret, gRPC's own handshake proves everything. The pre-flight then only follows a failure, to explain it.
 """
 
 from __future__ import annotations
@@ -13,23 +15,25 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 # isort: split
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import os
 import socket
 import ssl
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, cast
-from weakref import WeakKeyDictionary
+from typing import Final
 
 import grpc
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.tls.credentials import CERTIFICATE_FILE, KEY_FILE, Tls, TlsFiles
-from peerkit.tls.identity import NODE, Identity
-from peerkit.tls.peers import PeerCertificate, find_rejection, read_peer_certificate
+from peerkit.tls.credentials import Tls
+from peerkit.tls.errors import TlsError
+from peerkit.tls.identity import NODE
+from peerkit.tls.secret import MEMBER_NAME, KeyMaterial
 
 #: The start of gRPC's error details for a call that was never sent. A failed pre-flight is reported in the same way.
 CONNECT_FAILURE_PREFIX: Final = "failed to connect to all addresses"
@@ -38,16 +42,14 @@ CONNECT_FAILURE_PREFIX: Final = "failed to connect to all addresses"
 ATTEMPTS_MAX: Final = 6
 #: The delay before the next address of a host name is tried as well (RFC 8305).
 _NEXT_ADDRESS_SECONDS: Final = 0.25
-#: The maximum number of endpoints for which a rejected certificate is remembered. Beyond this, the oldest is forgotten.
-_REJECTED_ENDPOINTS_MAX: Final = 4_096
+#: The time after which a server closes a connection that has not completed its handshake.
+SERVER_HANDSHAKE_SECONDS: Final = 3
 #: The OpenSSL error reasons that indicate a plaintext peer.
 _PLAINTEXT_REASONS: Final = {"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 _TRUST_ADVICE: Final = "if the peer rejected our certificate, add our CA to its ca.crt"
 
 logger = get_logger(__name__)
 _log_limiter = LogLimiter()
-#: The endpoints whose latest certificate was rejected. They are not called in plaintext, even if TLS is optional.
-_rejected_endpoints: Final[WeakKeyDictionary[Tls, dict[str, None]]] = WeakKeyDictionary()
 
 
 class PreflightError(Exception):
@@ -55,11 +57,15 @@ class PreflightError(Exception):
 
 
 class HandshakeError(PreflightError):
-    """The server accepted the connection, but TLS could not be established."""
+    """The server is running, but its credentials do not match ours. Trying again would not help.
 
+    Attributes:
+        server: The IP address and the port of that server.
+    """
 
-class CertificateRejectedError(HandshakeError):
-    """The server's certificate is not acceptable."""
+    def __init__(self, message: str, server: tuple[str, int]) -> None:
+        super().__init__(message)
+        self.server = server
 
 
 class PlaintextPeerError(HandshakeError):
@@ -68,45 +74,44 @@ class PlaintextPeerError(HandshakeError):
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """The result of a pre-flight: where to connect, and which certificates to accept there."""
+    """Where to connect, and which certificates to accept there."""
 
-    files: TlsFiles
-    """The local files that the pre-flight used."""
+    material: KeyMaterial
+    """The local credentials that the connection uses."""
     address: str
     """The ``host:port`` to connect to. With certificates, the host is the IP address that presented them."""
-    host: str = ""
-    """The host name or IP address for which the certificates are valid. gRPC checks it again."""
-    certificates: tuple[PeerCertificate, ...] = ()
-    """The verified certificates, newest first. There are none if TLS is optional and the server uses plaintext."""
+    server_name: str = MEMBER_NAME
+    """The host name or IP address for which the server's certificate must be valid."""
+    certificates: tuple[bytes, ...] = ()
+    """The verified DER certificates, newest first. If there are none, any certificate from a trusted CA is accepted."""
     attempt: int = 0
     """The number of preceding pins with which gRPC could not connect."""
 
-    def find_rejection(self, tls: Tls) -> str:
-        """Return the reason why a pinned certificate is no longer acceptable, or "" if all of them still are."""
-        for certificate in self.certificates:
-            if reason := find_rejection(tls, certificate, (NODE,)):
-                return reason
-        return ""
-
-    def is_revoked(self, tls: Tls) -> bool:
-        """Return True if a pinned certificate has been revoked."""
-        return any(item.identity is not None and tls.is_revoked(item.identity) for item in self.certificates)
-
     def is_current(self, tls: Tls) -> bool:
-        """Return False if the local files have changed, or if a pinned certificate has expired or been revoked."""
-        return self.files is tls.current_files() and not self.find_rejection(tls)
+        """Return False if the local files have changed, or if a pinned certificate has expired or been denied."""
+        if self.material is not tls.material:
+            return False
+        return not any(tls.find_rejection(certificate, (NODE,)) for certificate in self.certificates)
 
     def make_credentials(self) -> tuple[grpc.ChannelCredentials, list[tuple[str, str]]]:
-        """Return the credentials and the options for a channel that accepts only the pinned certificates."""
-        roots = "".join(ssl.DER_cert_to_PEM_cert(certificate.der) for certificate in self.certificates)
-        contents = self.files.contents
-        credentials = grpc.ssl_channel_credentials(roots.encode(), contents[KEY_FILE], contents[CERTIFICATE_FILE])
-        return credentials, [("grpc.ssl_target_name_override", f"[{self.host}]" if ":" in self.host else self.host)]
+        """Return the credentials and the options for a channel to the server."""
+        roots = "".join(map(ssl.DER_cert_to_PEM_cert, self.certificates)).encode() or self.material.ca_bundle
+        name = f"[{self.server_name}]" if ":" in self.server_name else self.server_name
+        credentials = grpc.ssl_channel_credentials(roots, self.material.key, self.material.chain)
+        return credentials, [("grpc.ssl_target_name_override", name)]
 
 
-def should_retry(code: grpc.StatusCode, details: str, attempt: int) -> bool:
+def pin_without_preflight(tls: Tls, endpoint: str) -> Pin | None:
+    """Return the pin for a first attempt to connect to ``endpoint``, or None if a pre-flight must come first."""
+    return None if tls.checks_identities else Pin(tls.material, endpoint)
+
+
+def should_retry(pin: Pin, code: grpc.StatusCode, details: str, attempt: int) -> bool:
     """Return True if a call was never sent, and another pre-flight may help. ``attempt`` counts from 0."""
     if code is not grpc.StatusCode.UNAVAILABLE or not details.startswith(CONNECT_FAILURE_PREFIX):
+        return False
+    # A refusal needs no explanation. Only a pin to one address of a host name can be its cause.
+    if not pin.certificates and os.strerror(errno.ECONNREFUSED) in details:
         return False
     return attempt == 0 or (attempt + 1 < ATTEMPTS_MAX and "CERTIFICATE_VERIFY_FAILED" in details)
 
@@ -130,9 +135,9 @@ async def verify_server(
     Raises:
         PreflightError: If the server cannot be reached in time, or is not acceptable.
     """  # noqa: DOC501 - the subclasses of PreflightError
-    files, rejected_endpoints = tls.current_files(), _rejected_endpoints.setdefault(tls, {})
+    material = tls.material
     host, _, port_text = endpoint.rpartition(":")
-    handshake = _Handshake(tls, files, (host.strip("[]").removesuffix("."), *aliases))
+    handshake = _Handshake(tls, (host.strip("[]").removesuffix("."), *aliases))
     attempt = 0 if failed_pin is None else min(failed_pin.attempt + 1, ATTEMPTS_MAX - 1)
     try:
         async with asyncio.timeout(timeout_seconds):
@@ -145,26 +150,15 @@ async def verify_server(
     except TimeoutError:
         raise PreflightError(f"the TLS handshake timed out after {timeout_seconds:g} s") from None
     except HandshakeError as error:
-        if isinstance(error, CertificateRejectedError):
-            remember_rejection(tls, endpoint)
-        elif isinstance(error, PlaintextPeerError) and tls.optional and endpoint not in rejected_endpoints:
-            return Pin(files, endpoint)
         _log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, error)
         raise
-    rejected_endpoints.pop(endpoint, None)
+    if pin := pin_without_preflight(tls, endpoint):
+        return pin
     if failed_pin is not None and failed_pin.is_current(tls):
         certificates += failed_pin.certificates
     address = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    host = next(filter(cast("Identity", certificate.identity).covers_host, handshake.hosts))
-    return Pin(files, address, host, tuple(dict.fromkeys(certificates)), attempt)
-
-
-def remember_rejection(tls: Tls, endpoint: str) -> None:
-    """Forbid plaintext for ``endpoint`` until it presents an acceptable certificate."""
-    rejected_endpoints = _rejected_endpoints.setdefault(tls, {})
-    rejected_endpoints[endpoint] = None
-    if len(rejected_endpoints) > _REJECTED_ENDPOINTS_MAX:
-        rejected_endpoints.pop(next(iter(rejected_endpoints)), None)
+    server_name = tls.choose_server_name(certificate, handshake.hosts)
+    return Pin(material, address, server_name, tuple(dict.fromkeys(certificates)), attempt)
 
 
 async def _resolve(host: str, port_text: str) -> tuple[list[str], int]:
@@ -185,12 +179,11 @@ class _Handshake:
     """The pre-flight handshake with a server whose certificate must be valid for one of ``hosts``."""
 
     tls: Tls
-    files: TlsFiles
     hosts: Sequence[str]
 
-    async def race(self, addresses: list[str], port: int) -> tuple[str, PeerCertificate]:
+    async def race(self, addresses: list[str], port: int) -> tuple[str, bytes]:
         """Try the addresses in order, without waiting for slow ones. Return the first that passes."""
-        tasks: dict[asyncio.Task[PeerCertificate], str] = {}
+        tasks: dict[asyncio.Task[bytes], str] = {}
         errors: list[BaseException] = []
         try:
             while addresses or tasks:
@@ -209,41 +202,42 @@ class _Handshake:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        # A rejection takes precedence, so that a plaintext server at another address does not hide it.
-        raise max(errors, key=lambda e: (isinstance(e, CertificateRejectedError), isinstance(e, PlaintextPeerError)))
+        # A server that was reached says more than an address at which nothing listens.
+        raise max(errors, key=lambda error: isinstance(error, HandshakeError))
 
-    async def run(self, address: str, port: int) -> PeerCertificate:
+    async def run(self, address: str, port: int) -> bytes:
         """Make one handshake, and return the server's certificate if it is acceptable."""
+        tls, server, started_at = self.tls, (address, port), time.monotonic()
         try:
-            reader, writer = await asyncio.open_connection(
-                address, port, ssl=self.files.context, server_hostname=self.hosts[0]
-            )
+            reader, writer = await asyncio.open_connection(*server, ssl=tls.ssl_context, server_hostname=self.hosts[0])
             try:
-                certificate = self._check(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+                certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+                self._check(certificate)
                 # In TLS 1.3 the server checks our certificate last. If it accepts it, it sends its HTTP/2 settings.
                 with suppress(ConnectionResetError):
                     if await reader.read(1):
                         return certificate
-                raise HandshakeError(f"the peer closed the connection; {_TRUST_ADVICE}")
             finally:
                 writer.transport.abort()
+        except TlsError as error:
+            raise HandshakeError(f"the peer's certificate was rejected: {error}", server) from None
         except ssl.SSLCertVerificationError as error:
-            raise CertificateRejectedError(f"the peer's certificate was rejected: {error.verify_message}") from None
+            problem = f"the peer's certificate was rejected: {error.verify_message}"
         except ssl.SSLError as error:
             if error.reason in _PLAINTEXT_REASONS:
-                raise PlaintextPeerError(
-                    "the peer uses plaintext, not TLS; set the tls option on that node too"
-                ) from None
-            raise HandshakeError(f"the TLS handshake failed ({error.reason}); {_TRUST_ADVICE}") from None
+                message = "the peer uses plaintext, not TLS; both sides need a secret, or both must set `plaintext`"
+                raise PlaintextPeerError(message, server) from None
+            problem = f"the TLS handshake failed ({error.reason}); {_TRUST_ADVICE}"
         except OSError as error:
             raise PreflightError(os.strerror(error.errno) if error.errno else "the connection was reset") from None
+        else:
+            # Otherwise an overloaded machine would be reported as having the wrong credentials.
+            if time.monotonic() - started_at >= SERVER_HANDSHAKE_SECONDS:
+                raise PreflightError("the TLS handshake was too slow for the peer")
+            problem = f"the peer closed the connection; {_TRUST_ADVICE}"
+        raise HandshakeError(tls.explain_mismatch(problem), server)
 
-    def _check(self, der: bytes) -> PeerCertificate:
-        certificate = read_peer_certificate(self.tls, der)
-        identity, reason = certificate.identity, find_rejection(self.tls, certificate, (NODE,))
-        if not reason and identity is not None and not any(map(identity.covers_host, self.hosts)):
-            valid_hosts = ", ".join(identity.hosts) or "no host"
-            reason = f"host mismatch: it is valid for {valid_hosts}, not for {' or '.join(self.hosts)}"
-        if reason:
-            raise CertificateRejectedError(f"the peer's certificate was rejected: {reason}")
-        return certificate
+    def _check(self, certificate: bytes) -> None:
+        if reason := self.tls.find_rejection(certificate, (NODE,)):
+            raise TlsError(reason)
+        self.tls.choose_server_name(certificate, self.hosts)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import shutil
 import signal
 import sys
@@ -16,14 +15,13 @@ from typing import Final
 
 import click
 
-from gossiper_tools.kvstore.config import ADMIN_PORT, CLIENTS_PORT, CLUSTER_NAME, PEERS_PORT, WEB_PORT
+from gossiper_tools.kvstore.config import ADMIN_PORT, CLIENTS_PORT, PEERS_PORT, WEB_PORT
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import (
     LISTENERS,
     LocalNode,
     call_until_signal,
-    configure_tls,
     start_cluster,
     stop_cluster,
 )
@@ -44,9 +42,7 @@ _ACTION_CONFIRMATIONS: Final = {
 }
 
 
-def run_cluster(
-    *, nodes: int, data_dir: Path, base_port: int | None, as_json: bool, secure: bool, **settings: object
-) -> int:
+def run_cluster(*, nodes: int, data_dir: Path, base_port: int | None, as_json: bool, **settings: object) -> int:
     """Run a cluster in the foreground until Ctrl-C.
 
     Args:
@@ -54,7 +50,6 @@ def run_cluster(
         data_dir: The directory in which each node gets a subdirectory.
         base_port: The first port to use, as described in ``kvstore cluster --help``.
         as_json: Whether to print the addresses as JSON.
-        secure: Whether to use TLS.
         settings: The settings to pass to each :class:`LocalNode`.
 
     Returns:
@@ -73,8 +68,6 @@ def run_cluster(
             node.check_unused()
         for node in cluster:
             _configure_demo_role(node)
-        if secure:
-            configure_tls(cluster, data_dir / "tls", CLUSTER_NAME)
         start_cluster(cluster)
         page = ClusterPage(cluster)
         address = f"http://{_listen(page, base_port).address}/"
@@ -171,18 +164,13 @@ def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page_url: str, 
     for name, peers, clients, admin in (("node", *LISTENERS), *((n.name, n.peers, n.clients, n.admin) for n in nodes)):
         click.echo(f"  {name:<8}{peers:<18}{clients:<18}{admin}")
     node_option = "" if first_node.clients.endswith(f":{CLIENTS_PORT}") else f" --node {first_node.clients}"
-    tls_line = (
-        ""
-        if first_node.client_tls is None
-        else f"  export KVSTORE_TLS={shlex.quote(str(first_node.client_tls.absolute()))}\n"
-    )
     port_option = "" if first_node.admin == str(ADMIN_PORT) else f" -p {first_node.admin}"
     # `make cluster` runs in a virtual environment that may not be on the PATH of another terminal.
     bin_prefix = "" if shutil.which("kvstore") else f"{Path(sys.argv[0]).parent}/"
     click.echo(
         f"\nOpen this page to watch the nodes and to kill, pause or cut them off:\n  {page_url}\n"
         f"\nOr type a command here: kill node2, pause node2, cut off node2, start node2\n"
-        f"\nUse the cluster from another terminal:\n{tls_line}"
+        f"\nUse the cluster from another terminal:\n"
         f"  {bin_prefix}kvstore put city Paris{node_option}\n"
         f"  {bin_prefix}kvstore get city{node_option}\n"
         f"  {bin_prefix}nodetool{port_option} status\n"

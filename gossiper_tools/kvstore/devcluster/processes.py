@@ -11,15 +11,13 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from gossiper.member.persistence import LOCK_NAME, MemberFiles
+from gossiper.member.persistence import LOCK_NAME
 from gossiper_tools.kvstore.client import KeyValueClient
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.files import FileLock
-from peerkit.tls.credentials import TlsError
-from peerkit.tls.identity import NODE, OPERATOR
 
 LISTENERS: Final = ("peers", "clients", "admin")
 #: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.
@@ -42,8 +40,6 @@ class LocalNode(Child):
         ports = ports or [reserved_socket.getsockname()[1] for reserved_socket in self._reserved_sockets]
         self.peers, self.clients = (f"127.0.0.1:{port}" for port in ports[:2])
         self.admin = str(ports[2])
-        self.client_tls: Path | None = None
-        """The certificate directory for this node's clients, or None if the node does not use TLS."""
 
     def options(self) -> list[str]:
         """Return the ``kvstore serve`` options for this node."""
@@ -111,7 +107,7 @@ class LocalNode(Child):
 
     def client(self, *, timeout_seconds: float = 10.0) -> KeyValueClient:
         """Create a client for this node. Use it as a context manager."""
-        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, tls=self.client_tls)
+        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds)
 
     def alive_count(self) -> int:
         """Return how many replicas this node considers alive (including itself), or 0 if the request fails."""
@@ -170,26 +166,3 @@ def call_until_signal(function: Callable[[], int]) -> int:
     finally:
         for signal_number, handler in previous_handlers.items():
             signal.signal(signal_number, handler)
-
-
-def configure_tls(nodes: Sequence[LocalNode], directory: Path, cluster_name: str) -> None:
-    """Configure the nodes for TLS. The CA and the node and operator certificates are created in ``directory``.
-
-    Raises:
-        ChildError: The certificates cannot be created.
-    """
-    try:
-        from peerkit.tls.ca import CA_KEY_FILE, create_ca, issue_certificate  # noqa: PLC0415 - needs an extra
-
-        if not (directory / CA_KEY_FILE).exists():
-            create_ca(directory, cluster_name)
-        for node in nodes:
-            with MemberFiles(node.directory / "data" / "gossip") as files:
-                host_id = files.load().host_id
-            tls = directory / node.name
-            issue_certificate(directory, tls, NODE, name=host_id, hosts=["127.0.0.1", "localhost"])
-            node.settings["tls"] = tls.absolute()
-            node.client_tls = directory / OPERATOR
-        issue_certificate(directory, directory / OPERATOR, OPERATOR, name="local")
-    except (TlsError, ModuleNotFoundError) as error:
-        raise ChildError(str(error)) from None

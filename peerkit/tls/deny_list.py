@@ -1,0 +1,72 @@
+"""Reads ``deny.txt``, the list of certificates that are shut out although their CA is trusted.
+
+Each entry is a URI, which denies every certificate with that URI, or a PEM certificate, which denies every certificate
+for its key. ``#`` starts a comment.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+
+from peerkit.files import read_file
+from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
+from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri
+
+DENY_FILE: Final = "deny.txt"
+
+_ENTRY_PATTERN: Final = re.compile(r"#.*|-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----|\S+", re.ASCII)
+#: The syntax of a SPIFFE ID with a path. It excludes wildcards and trailing punctuation, which would deny nobody.
+_URI_PATTERN: Final = re.compile(r"spiffe://[\w.~%-]+(/[\w.~%-]+)+", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class DenyList:
+    """The contents of a deny list."""
+
+    subjects: frozenset[str] = frozenset()
+    """The denied URIs and key ids, spelled as in :class:`Identity`."""
+    error: str = ""
+    """The first problem in the file, or "" if there is none. The other entries are valid even so."""
+
+    def __contains__(self, identity: Identity) -> bool:
+        """Return True if the key or the URI of a certificate is denied."""
+        return identity.key_id in self.subjects or identity.uri in self.subjects
+
+
+def read_deny_list(directory: Path, roles: RoleMap) -> DenyList:
+    """Return the deny list in ``directory``, which is empty if the file does not exist."""
+    path = directory / DENY_FILE
+    try:
+        text = read_file(path).decode("utf-8-sig", errors="replace")
+    except FileNotFoundError:
+        return DenyList()
+    except OSError as error:
+        return DenyList(error=f"cannot read {path}: {error.strerror}")
+    subjects, errors = set(), []
+    for match in _ENTRY_PATTERN.finditer(text):
+        if match[0].startswith("#"):
+            continue
+        try:
+            subjects.add(_parse_entry(match[0], roles))
+        except ValueError as error:
+            line_number = text.count("\n", 0, match.start()) + 1
+            errors.append(f"{path}, line {line_number}: {error}")
+    return DenyList(frozenset(subjects), errors[0] if errors else "")
+
+
+def _parse_entry(entry: str, roles: RoleMap) -> str:
+    if _URI_PATTERN.fullmatch(entry):
+        return canonicalize_uri(entry, roles)
+    try:
+        certificate = x509.load_pem_x509_certificate(entry.encode())
+        is_ca, key_id = is_authority(certificate), get_key_id(certificate)
+    except PARSE_ERRORS:
+        raise ValueError("expected a complete URI, such as spiffe://shop/client/web, or a PEM certificate") from None
+    if is_ca:
+        raise ValueError("a CA cannot be denied; list only the first certificate of a tls.crt, or replace the CA")
+    return key_id

@@ -1,0 +1,209 @@
+"""Turns a shared secret into certificates for mutual TLS.
+
+Every holder of a secret derives the same certificate authority (CA) from it, with HKDF (RFC 5869), and issues itself a
+certificate. That certificate names no address and is valid at any time, so addresses and clocks do not matter. Of
+several secrets, the first signs and all are trusted, which allows a rotation.
+
+Anyone who can connect sees a certificate and can test guesses against it offline, so a secret must be random.
+
+No function of this module puts a secret, or a part of one, into a message.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import re
+import secrets
+import ssl
+import tempfile
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from peerkit.files import sync_directory, sync_file
+from peerkit.tls.errors import TlsError
+from peerkit.user_directory import check_private, open_user_directory
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+
+#: The host name in every certificate, which callers check instead of the server's address.
+MEMBER_NAME: Final = "member.gossiper.invalid"
+#: The minimum length of a secret. Even in hexadecimal, this many random characters have 128 bits.
+SECRET_LENGTH_MIN: Final = 32
+#: The maximum number of secrets. A rotation needs two.
+SECRETS_MAX: Final = 4
+#: The maximum size of a secret file. It keeps a wrong path, such as a device, from being read without end.
+SECRET_FILE_BYTES_MAX: Final = 4096
+#: The file in the user's private directory that holds the certificates of the user's own secret.
+USER_FILE: Final = "credentials.pem"
+
+# Random text fails these checks about once in a thousand times if it is only 32 hexadecimal digits, and
+# practically never if it is longer or has more kinds of characters.
+_DISTINCT_CHARACTERS_MIN: Final = 10
+_REPETITION_PATTERN: Final = re.compile(r"(.{8}).*\1")
+_RUN_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+|[0-9]+")
+#: Words, and counting from 0 to z, make long runs of letters or of digits. Random text has many short ones.
+_RUNS_MIN: Final = 7
+
+_ADVICE: Final = "create one with `gossiper secret`"
+_P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+_PEM_PATTERN: Final = re.compile(rb"-----BEGIN [A-Z ]+-----\n[^-]+-----END [A-Z ]+-----\n")
+
+
+@dataclass(frozen=True, slots=True)
+class KeyMaterial:
+    """Everything that one end of a TLS connection needs, in PEM."""
+
+    key: bytes = field(repr=False)
+    chain: bytes
+    """The certificate for ``key``, followed by any intermediate CAs."""
+    ca_bundle: bytes
+    """The trusted CAs."""
+
+
+def generate_secret() -> str:
+    """Return a new secret with 256 random bits. It has only letters and digits, so it needs no quoting anywhere."""
+    while not _looks_random(secret := secrets.token_hex(32)):
+        pass
+    return secret
+
+
+def parse_secrets(value: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the secrets in a string or in a list of strings. Commas and white space separate them.
+
+    Raises:
+        TlsError: If there is no secret, there are too many, or one of them is weak.
+    """
+    text = value if isinstance(value, str) else " ".join(value)
+    parsed = tuple(text.replace(",", " ").split())
+    if not parsed:
+        raise TlsError(f"is empty; {_ADVICE}")
+    for number, secret in enumerate(parsed, 1):
+        if len(secret) < SECRET_LENGTH_MIN or not _looks_random(secret):
+            subject = "is" if len(parsed) == 1 else f"part {number} of {len(parsed)} is"
+            raise TlsError(
+                f"{subject} too easy to guess: expected at least {SECRET_LENGTH_MIN} random letters and digits; "
+                f"{_ADVICE}"
+            )
+    if len(parsed) > SECRETS_MAX:
+        raise TlsError(f"has {len(parsed)} secrets, but the limit is {SECRETS_MAX}; remove the old ones")
+    return parsed
+
+
+def _looks_random(secret: str) -> bool:
+    """Return False for the usual kinds of invented secrets. No check can prove that a string is random."""
+    if len(set(secret)) < _DISTINCT_CHARACTERS_MIN or _REPETITION_PATTERN.search(secret):
+        return False
+    alphanumeric = re.sub(r"[^A-Za-z0-9]", "", secret)
+    return len(_RUN_PATTERN.findall(alphanumeric)) >= _RUNS_MIN
+
+
+def read_secrets(path: Path) -> tuple[str, ...]:
+    """Return the secrets in a file.
+
+    Raises:
+        TlsError: If the file cannot be read, or :func:`parse_secrets` rejects it. The message omits the path, which may
+            be a secret that was put into the wrong setting.
+    """
+    try:
+        with path.open("rb") as file:
+            content = file.read(SECRET_FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise TlsError(f"cannot be read: {error.strerror}") from None
+    if len(content) > SECRET_FILE_BYTES_MAX or not content.isascii():
+        raise TlsError(f"must contain only secrets, as ASCII text; {_ADVICE}")
+    return parse_secrets(content.decode())
+
+
+def derive_key_material(trusted_secrets: Sequence[str]) -> KeyMaterial:
+    """Return a new key with a certificate from the CA of the first secret, and the CAs of all secrets."""
+    # Importing cryptography takes as long as the rest of a start, and the user's own secret rarely needs it.
+    from cryptography.hazmat.primitives import serialization  # noqa: PLC0415
+    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
+
+    ca_keys = [_derive_ca_key(secret) for secret in trusted_secrets]
+    key = ec.generate_private_key(ec.SECP256R1())
+    return KeyMaterial(
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+        _issue_certificate(key, ca_keys[0]),
+        b"".join(_issue_certificate(ca_key, ca_key) for ca_key in ca_keys),
+    )
+
+
+def _derive_ca_key(secret: str) -> EllipticCurvePrivateKey:
+    """Return the key of the CA of ``secret``. All versions must agree on it, and on the name of that CA."""
+    from cryptography.hazmat.primitives import hashes  # noqa: PLC0415 - slow to import
+    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
+    from cryptography.hazmat.primitives.kdf.hkdf import HKDF  # noqa: PLC0415
+
+    # The 16 extra bytes make the bias of the remainder negligible (FIPS 186-5, appendix A.2.1).
+    seed = HKDF(hashes.SHA256(), length=48, salt=None, info=b"gossiper certificate authority").derive(secret.encode())
+    return ec.derive_private_key(int.from_bytes(seed) % (_P256_ORDER - 1) + 1, ec.SECP256R1())
+
+
+def _issue_certificate(key: EllipticCurvePrivateKey, ca_key: EllipticCurvePrivateKey) -> bytes:
+    """Return a PEM certificate for ``key``. It is the certificate of the CA itself if both keys are the same."""
+    from cryptography import x509  # noqa: PLC0415 - slow to import
+    from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
+
+    def make_name(owner: EllipticCurvePrivateKey) -> x509.Name:
+        # A verifier finds the issuer by its name, so the CAs of different secrets need different names.
+        key_id = x509.SubjectKeyIdentifier.from_public_key(owner.public_key())
+        return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, key_id.digest.hex())])
+
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(make_name(key))
+        .issuer_name(make_name(ca_key))
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(dt.datetime(1960, 1, 1, tzinfo=dt.UTC))  # A machine without a clock starts in 1970.
+        .not_valid_after(dt.datetime(9999, 12, 31, tzinfo=dt.UTC))
+        .add_extension(x509.BasicConstraints(ca=key is ca_key, path_length=None), critical=True)
+    )
+    if key is not ca_key:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(MEMBER_NAME)]), critical=False)
+    return builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def load_user_key_material() -> KeyMaterial:
+    """Return the certificates of the current user's own secret, which the first call on a machine creates.
+
+    Raises:
+        TlsError: If the user has no private directory, or if the file in it is damaged or not private.
+    """
+    try:
+        path = open_user_directory() / USER_FILE
+        if not path.exists():
+            _create_user_file(path)
+        check_private(path, forbidden_mode=0o077)
+        blocks = _PEM_PATTERN.findall(path.read_bytes())
+    except OSError as error:
+        raise TlsError(
+            f"no secret is set, and the private one of this user cannot be kept on disk ({error}); correct that, or "
+            "set GOSSIPER_SECRET to the output of `gossiper secret`"
+        ) from None
+    try:
+        key, chain, ca_bundle = blocks
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_cert_chain(path, password="")
+    except (ValueError, ssl.SSLError):
+        raise TlsError(f"{path} is damaged; stop the processes that use it, and delete it") from None
+    return KeyMaterial(key, chain, ca_bundle)
+
+
+def _create_user_file(path: Path) -> None:
+    material = derive_key_material([generate_secret()])
+    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=".") as file:
+        file.write(material.key + material.chain + material.ca_bundle)
+        file.flush()
+        sync_file(file.fileno())
+        try:
+            # Unlike a rename, a link never replaces a file. Processes that start together thus agree on the first one.
+            os.link(file.name, path)
+        except FileExistsError:
+            return
+    sync_directory(path.parent)
