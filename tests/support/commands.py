@@ -14,7 +14,8 @@ import pytest
 
 from gossiper.v1 import admin_pb2_grpc as gossip_grpc
 from gossiper_tools.nodetool.main import main
-from peerkit.rpc.channels import new_server
+from peerkit.rpc.channels import listen, new_server
+from peerkit.tls.credentials import load_user_tls
 
 
 @dataclass(frozen=True)
@@ -52,16 +53,17 @@ async def run_nodetool(
 
 @asynccontextmanager
 async def serve_admin(gossip: Any, *registrars: Any) -> AsyncIterator[int]:
-    """Start an admin server and yield its port.
+    """Start an admin server with the default credentials, and yield its port.
 
     ``gossip`` is the gossip servicer, or None. Each of ``registrars`` adds a further service to the server.
     """
-    server = new_server(calls_max=100)
+    tls = load_user_tls()
+    server = new_server(calls_max=100, tls=tls)
     if gossip is not None:
         gossip_grpc.add_GossipAdminServiceServicer_to_server(gossip, server)
     for register in registrars:
         register(server)
-    port = server.add_insecure_port("127.0.0.1:0")
+    port = int((await listen(server, "127.0.0.1:0", tls)).rpartition(":")[2])
     await server.start()
     try:
         yield port
