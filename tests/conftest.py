@@ -216,7 +216,7 @@ def open_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenP
 
 
 @contextmanager
-def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterator[NodeFactory]:
+def _managed_node_factory(directory: Path) -> Iterator[NodeFactory]:
     nodes: list[NodeProcess] = []
 
     def create_node(*, start: bool = True, **settings: Any) -> NodeProcess:
@@ -235,9 +235,9 @@ def _managed_node_factory(directory: Path, *, with_tls: bool = False) -> Iterato
 
 
 @pytest.fixture
-def node_factory(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[NodeFactory]:
-    """Provide a factory that starts individual nodes. They use TLS if the indirect parameter is True."""
-    with _managed_node_factory(tmp_path, with_tls=getattr(request, "param", False)) as create_node:
+def node_factory(tmp_path: Path) -> Iterator[NodeFactory]:
+    """Provide a factory that starts individual nodes."""
+    with _managed_node_factory(tmp_path) as create_node:
         yield create_node
 
 

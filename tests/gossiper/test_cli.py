@@ -34,7 +34,7 @@ from gossiper.core.messages import Liveness, VersionedValue
 from gossiper.member.persistence import IDENTITY_FILE_NAME, MemberFiles
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
-from peerkit.rpc.channels import is_loopback
+from peerkit.tls.credentials import is_loopback
 
 WAIT_SECONDS = 30.0
 COMMAND = (sys.executable, "-m", "gossiper", "run")

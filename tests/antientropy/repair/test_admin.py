@@ -24,6 +24,7 @@ from fake_repair import (
     make_update,
     serve_repair_admin,
 )
+from raw_channels import open_member_channel
 from token_ring import token_ring
 
 from antientropy.core.modes import RepairMode
@@ -49,7 +50,7 @@ Code = grpc.StatusCode
 async def open_stub(service: FakeRepairService, scheduler: FakeScheduler | None = None) -> AsyncIterator[Any]:
     async with (
         serve_repair_admin(service, scheduler) as port,
-        grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=[("grpc.enable_http_proxy", 0)]) as channel,
+        open_member_channel(f"127.0.0.1:{port}") as channel,
     ):
         yield admin_pb2_grpc.RepairAdminServiceStub(channel)
 

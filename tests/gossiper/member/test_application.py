@@ -23,6 +23,7 @@ import grpc
 import grpc.aio
 import pytest
 import uvloop
+from raw_channels import open_blocking_member_channel, open_member_channel
 
 from gossiper import (
     AsyncGossiper,
@@ -38,7 +39,6 @@ from gossiper import (
     format_explanation,
 )
 from gossiper_tools.kvstore.devcluster.children import wait_until
-from peerkit.rpc.channels import open_channel
 
 
 def make_config(*seeds: str, data_dir: Path | None = None) -> GossipConfig:
@@ -276,7 +276,7 @@ async def test_services_run_in_the_application_event_loop() -> None:
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
-    async with make_member_with(register) as node, open_channel(node.endpoint) as channel:
+    async with make_member_with(register) as node, open_member_channel(node.endpoint) as channel:
         call: Any = channel.unary_unary("/shop.Shop/One")
         assert await call(b"a", timeout=30) == b"aa"
         with pytest.raises(grpc.aio.AioRpcError, match="item not found"):
@@ -299,7 +299,7 @@ async def test_message_rejected_by_the_application_is_freed_immediately() -> Non
     data = b"\xff" * 1_234_567
     async with (
         make_member_with(register) as node,
-        grpc.aio.insecure_channel(node.endpoint) as channel,
+        open_member_channel(node.endpoint) as channel,
     ):
         call: Any = channel.unary_unary("/shop.Shop/Refuse")
         gc.collect()
@@ -343,7 +343,7 @@ async def test_application_can_safely_use_a_cancelled_call() -> None:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("shop.Shop", methods),))
 
     def start_and_cancel_call() -> None:
-        with grpc.insecure_channel(node.endpoint) as channel:
+        with open_blocking_member_channel(node.endpoint) as channel:
             call: Any = channel.unary_unary("/shop.Shop/Busy")
             reply = call.future(b"a")
             call_started.wait(30)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import socket
 import uuid
 from contextlib import AsyncExitStack
@@ -19,8 +20,11 @@ from gossiper.member.startup import Startup
 from gossiper.testing import MemoryCluster, run
 
 
-def test_ports_depend_only_on_the_name_and_are_not_ephemeral() -> None:
-    config = Gossiper("shop").config
+def test_ports_of_a_shared_cluster_depend_only_on_the_name_and_are_not_ephemeral(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1001)
+    config = Gossiper("shop", plaintext=True).config
     assert (config.listen, config.seeds) == ("127.0.0.1:18560-18623", ("127.0.0.1:18560-18623",))
     for number in range(500):
         ports = [parse_endpoint(endpoint)[1] for endpoint in expand_port_range(choose_port_range(f"c{number}"))]
@@ -65,8 +69,9 @@ def test_config_keeps_its_own_copy_of_collections() -> None:
 @pytest.mark.slow
 async def test_clusters_share_their_ports_with_each_other_and_with_foreign_services() -> None:
     name = uuid.uuid4().hex
-    ports = choose_port_range(name)
-    other_name = next(text for number in itertools.count() if choose_port_range(text := f"{name}{number}") == ports)
+    ports = choose_port_range(name, os.geteuid())
+    names = (f"{name}{number}" for number in itertools.count())
+    other_name = next(text for text in names if choose_port_range(text, os.geteuid()) == ports)
     silent_address, http_address = map(parse_endpoint, expand_port_range(ports)[:2])
 
     def reject(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -77,6 +82,7 @@ async def test_clusters_share_their_ports_with_each_other_and_with_foreign_servi
         stack.enter_context(socket.create_server(silent_address))
         await stack.enter_async_context(await asyncio.start_server(reject, *http_address))
         nodes = [AsyncGossiper(text, interval_seconds=0.1) for text in (name, other_name) * 2]
+        assert {node.config.listen for node in nodes} == {ports}
         await asyncio.gather(*map(stack.enter_async_context, nodes))
         for node in nodes:
             expected = {other.endpoint for other in nodes if other.config.cluster_name == node.config.cluster_name}

@@ -14,6 +14,8 @@ import pytest
 from gossiper import GossipConfig, Gossiper
 from peerkit.forks import FORK_VARIABLE
 from peerkit.tls.ca import create_ca, issue_certificate
+from peerkit.tls.credentials import load_secret_tls
+from peerkit.tls.secret import generate_secret
 
 pytestmark = pytest.mark.slow
 
@@ -58,11 +60,15 @@ def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, tm
         address = probe.getsockname()
     endpoint = f"127.0.0.1:{address[1]}"
     command = [*PYTHON, "-c", SURVIVOR, f"{host}:{address[1]}", endpoint, str(tmp_path)]
-    with subprocess.Popen(command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
+    secret = generate_secret()
+    environment = ENVIRONMENT | {"GOSSIPER_SECRET": secret}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
         assert parent.stdin is not None
         assert parent.stdout is not None
         assert parent.stdout.readline() == b"\n"
-        with socket.create_connection(address, timeout=30) as connection:
+        # Without a handshake, the parent itself would close the connection after a few seconds.
+        context = load_secret_tls((secret,)).ssl_context
+        with context.wrap_socket(socket.create_connection(address, timeout=30)) as connection:
             assert connection.recv(1000)  # the server has accepted the connection
             parent.stdin.write(b"\n")
             assert parent.stdout.readline() == b"forked\n"
@@ -72,6 +78,8 @@ def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, tm
                 pass
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(address)
+        with socket.socket(type=socket.SOCK_DGRAM) as notices:
+            notices.bind(address)
         with Gossiper(GossipConfig(cluster_name="c", listen=endpoint, seeds=(endpoint,), data_dir=tmp_path)):
             pass
 
@@ -98,9 +106,10 @@ def count_listeners():
 async def main():
     with Gossiper(GossipConfig.local()) as stopped:
         pass
-    server = new_server(calls_max=4)  # as for a RepairService or a store node
-    await listen(server, "127.0.0.1:0")
-    await listen(server, "0")
+    tls = GossipConfig.local().credentials()
+    server = new_server(calls_max=4, tls=tls)  # as for a RepairService or a store node
+    endpoint = await listen(server, "127.0.0.1:0", tls)
+    await listen(server, "0", tls)
     await server.start()
     page = WebListener(None, "0")
     with Gossiper(GossipConfig.local()) as g:
@@ -111,7 +120,7 @@ async def main():
             socket.socket(type=socket.SOCK_DGRAM),
             *socket.socketpair(),
         ]
-        own[3].bind(("127.0.0.1", port_of(g.endpoint)))
+        own[3].bind(("127.0.0.1", port_of(endpoint)))
         socket.setdefaulttimeout(5)
         if not (pid := os.fork()):
             is_intact = all(stat.S_ISSOCK(os.fstat(s.fileno()).st_mode) and os.get_blocking(s.fileno()) for s in own)
@@ -176,17 +185,18 @@ assert events.index(b"{FORK_VARIABLE}") < events.index("grpc._cython.cygrpc")
 
 
 PRELOAD = """
-import os, sys
-from pathlib import Path
+import sys
+from gossiper import GossipConfig
 from peerkit.forks import _has_grpc_threads
-from peerkit.tls.credentials import Tls
+from peerkit.tls.secret import generate_secret
 
-tls = Tls(Path(sys.argv[1]))
+for settings in {"tls": sys.argv[1]}, {"secret": generate_secret()}, {}:
+    assert GossipConfig(cluster_name="c", listen="127.0.0.1:0", **settings).credentials()
 assert not _has_grpc_threads()
 """
 
 
-def test_loading_tls_files_does_not_start_grpc(tmp_path: Path) -> None:
+def test_loading_credentials_does_not_start_grpc(tmp_path: Path) -> None:
     """A gossiper loads them when it is created, which may be before the fork and is before the handlers are off."""
     create_ca(tmp_path / "ca", "c")
     issue_certificate(tmp_path / "ca", tmp_path / "node", role="node", hosts=["127.0.0.1"])

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+from raw_channels import open_member_channel
 
 from gossiper_tools.kvstore import (
     AsyncKeyValueClient,
@@ -84,7 +85,7 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
             ("admin", "/antientropy.v1.RepairAdminService/DescribeReplica"),
         ):
             caplog.clear()
-            async with grpc.aio.insecure_channel(getattr(node.addresses, listener)) as channel:
+            async with open_member_channel(getattr(node.addresses, listener)) as channel:
                 call: Any = channel.unary_unary(method)
                 for _ in range(3):
                     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
@@ -148,5 +149,5 @@ def test_dead_replica_is_never_forgotten_by_a_timer(tmp_path: Path) -> None:
 async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     # This address is reserved for documentation, so it is never bound.
     with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="--listen-admin"):
-        await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199")).start()
-    assert "without TLS" in caplog.text
+        await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199", plaintext=True)).start()
+    assert "plaintext" in caplog.text

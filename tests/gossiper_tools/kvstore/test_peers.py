@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
+from raw_channels import add_member_port, open_member_channel
 
 from antientropy.core.rows import Row
 from antientropy.stores.lmdb import LmdbRowStore
@@ -31,6 +32,7 @@ from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from gossiper_tools.kvstore.wire import REASON_KEY
 from peerkit.rpc.channels import new_server
+from peerkit.tls.credentials import load_user_tls
 
 ROWS = [Row(b"key%d" % number, number + 1, b"value%d" % number) for number in range(20)]
 
@@ -43,10 +45,10 @@ class Peer:
         self.bootstrap = Bootstrap(store)
         self.local = LocalReplica(store, self.bootstrap)
         self.service = ReplicaService(cluster_name="test", replica=self.local)
-        self.server = new_server(calls_max=100)
+        self.server = new_server(calls_max=100, tls=load_user_tls())
         self.service.register(self.server)
-        self.endpoint = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
-        self.transport = ReplicaTransport()
+        self.endpoint = f"127.0.0.1:{add_member_port(self.server)}"
+        self.transport = ReplicaTransport(load_user_tls())
         self.remote = self.connect_replica(self.endpoint)
 
     def connect_replica(self, endpoint: str, cluster_name: str = "test") -> RemoteReplica:
@@ -130,7 +132,7 @@ def make_row_message(key: bytes = b"key", version: int = 1, value: bytes = b"", 
 async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, invalid_rows: list[pb.Row], text: str) -> None:
     rows = [make_row_message(key=b"good"), *invalid_rows]
     request = pb.ApplyRowsRequest(cluster_name="test", rows=rows, list_digest=peer.bootstrap.replicas.digest)
-    async with grpc.aio.insecure_channel(peer.endpoint) as channel:
+    async with open_member_channel(peer.endpoint) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await pb_grpc.ReplicaServiceStub(channel).ApplyRows(request, timeout=10)
     assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -140,7 +142,7 @@ async def test_one_invalid_row_rejects_the_whole_request(peer: Peer, invalid_row
 
 
 async def test_malformed_request_changes_nothing(peer: Peer) -> None:
-    async with grpc.aio.insecure_channel(peer.endpoint) as channel:
+    async with open_member_channel(peer.endpoint) as channel:
         call: Any = channel.unary_unary("/kvstore.v1.ReplicaService/ApplyRows")
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await call(b"\xff\xff\xff\xff not protobuf", timeout=10)
@@ -155,7 +157,7 @@ async def test_invalid_reads_are_rejected(peer: Peer, keys: list[bytes]) -> None
 
 
 async def test_call_interrupted_by_a_reconnect_fails_instead_of_being_cancelled() -> None:
-    transport = ReplicaTransport()
+    transport = ReplicaTransport(load_user_tls())
     request = pb.ReadRowsRequest(cluster_name="test", keys=[b"key"])
     with socket.create_server(("127.0.0.1", 0)) as silent_listener:
         endpoint = f"127.0.0.1:{silent_listener.getsockname()[1]}"
@@ -173,9 +175,9 @@ async def test_dead_peer_fails_immediately_and_is_reachable_immediately_after_a_
     for _ in range(2):
         with pytest.raises(UnreachableError, match="connection"):
             await peer.remote.read_rows([b"a"])
-    restarted_server = new_server(calls_max=100)
+    restarted_server = new_server(calls_max=100, tls=load_user_tls())
     peer.service.register(restarted_server)
-    assert restarted_server.add_insecure_port(f"127.0.0.1:{port}") == port
+    assert add_member_port(restarted_server, port) == port
     await restarted_server.start()
     # Without a reconnect, the old channel would back off before retrying.
     peer.transport.reconnect(peer.endpoint)

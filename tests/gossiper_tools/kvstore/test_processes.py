@@ -34,7 +34,11 @@ pytestmark = pytest.mark.slow
 
 Eventually = Callable[..., None]
 
-with_and_without_tls = pytest.mark.parametrize("node_factory", [False, True], ids=["plaintext", "tls"], indirect=True)
+
+@pytest.fixture(params=["true", "false"], ids=["plaintext", "tls"])
+def with_and_without_tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test twice. Its nodes, clients and commands all read the variable."""
+    monkeypatch.setenv("GOSSIPER_PLAINTEXT", request.param)
 
 
 def test_nodes_do_not_leak_memory() -> None:
@@ -109,7 +113,7 @@ def test_wrong_port_and_port_in_use_are_reported_in_one_line(
     assert not other.ready_path.exists()
 
 
-@with_and_without_tls
+@pytest.mark.usefixtures("with_and_without_tls")
 def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
     cluster_factory: ClusterFactory, eventually: Eventually, nodetool: Nodetool
 ) -> None:
@@ -170,10 +174,9 @@ def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
 
 WRITER_SCRIPT = """
 import sys
-from pathlib import Path
 from gossiper_tools.kvstore.client import KeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
-with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None) as client:
+with KeyValueClient(sys.argv[1]) as client:
     for number in range(1_000_000):
         try:
             client.put(b"%d" % number, b"x" * 2_000)
@@ -183,11 +186,11 @@ with KeyValueClient(sys.argv[1], tls=Path(sys.argv[2]) if sys.argv[2] else None)
 """
 
 
-@with_and_without_tls
+@pytest.mark.usefixtures("with_and_without_tls")
 def test_kill_during_writes_loses_no_acknowledged_write(node_factory: NodeFactory) -> None:
     node = node_factory()
     acknowledged_keys: set[bytes] = set()
-    command = [sys.executable, "-c", WRITER_SCRIPT, node.clients, str(node.client_tls or "")]
+    command = [sys.executable, "-c", WRITER_SCRIPT, node.clients]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         for line in writer.stdout:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from commands import run_nodetool
@@ -36,8 +37,13 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
         async with AsyncKeyValueClient(a.addresses.clients, tls=str(tls / "web")) as client:
             await client.put(b"city", b"Paris")  # acknowledged by both nodes
             assert (await client.get(b"city")) is not None
-        for wrong_tls, keyword in (None, "--tls"), (tls / "b", "PERMISSION_DENIED"):
-            async with AsyncKeyValueClient(a.addresses.clients, tls=wrong_tls) as client:
+        rejected_callers: list[tuple[dict[str, Any], str]] = [
+            ({"plaintext": True}, "certificate"),
+            ({}, "secret"),
+            ({"tls": tls / "b"}, "PERMISSION_DENIED"),
+        ]
+        for credentials, keyword in rejected_callers:
+            async with AsyncKeyValueClient(a.addresses.clients, **credentials) as client:
                 with pytest.raises(KvStoreError, match=keyword):
                     await client.get(b"city")
         port = a.addresses.admin.rpartition(":")[2]

@@ -313,7 +313,6 @@ async def test_status_json(run: Run) -> None:
         "evidence_age_seconds": 0.5,
         "serving": True,
         "health_reason": None,
-        "tls_optional": False,
     }
     assert [node["liveness"] for node in nodes] == ["up", "down", "unknown"]
     assert nodes[2]["load_bytes"] is None
@@ -680,7 +679,6 @@ async def test_info_json(run: Run) -> None:
         "status": "NORMAL",
         "serving": True,
         "health_reason": None,
-        "tls_optional": False,
         "failure": None,
         "counters": {"rounds": 600.0, "share": 0.5},
         "keyspaces": [],

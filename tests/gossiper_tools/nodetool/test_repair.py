@@ -31,6 +31,7 @@ from fake_repair import (
     make_update,
     serve_repair_admin,
 )
+from raw_channels import add_member_port
 from unserved_admin import UnimplementedGossipAdmin
 from unserved_repair import UnimplementedRepairAdmin
 
@@ -386,7 +387,7 @@ async def test_unknown_state_from_a_newer_node_is_shown_but_not_treated_as_final
 
     server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
     admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(NewerRepairAdmin(), server)
-    port = server.add_insecure_port("127.0.0.1:0")
+    port = add_member_port(server)
     await server.start()
     result = await repair(port)
     await server.stop(0)

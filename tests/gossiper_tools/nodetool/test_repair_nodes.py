@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import grpc.aio
 import pytest
 from commands import CommandResult
+from raw_channels import add_member_port
 from repair_cluster import Cluster, grpc_cluster, make_rows
 
 from antientropy import MemoryRowStore, RepairAdmin, RepairConfig, Row
@@ -64,7 +65,7 @@ async def start_operator(*stores: MemoryRowStore) -> AsyncIterator[Operator]:
     async with grpc_cluster(*stores, config=REPAIR_CONFIG) as cluster:
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
         RepairAdmin(cluster[0].service).register(server)
-        operator = Operator(cluster, server.add_insecure_port("127.0.0.1:0"))
+        operator = Operator(cluster, add_member_port(server))
         await server.start()
         try:
             yield operator

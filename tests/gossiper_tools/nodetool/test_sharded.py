@@ -19,6 +19,7 @@ import yaml
 from browser import open_in_browser
 from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
+from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.core.placement import partition_of
@@ -186,7 +187,7 @@ async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster)
 @pytest.mark.slow
 async def test_decommission_hands_off_first_and_reports_success_although_the_node_stops(cluster: Cluster) -> None:
     node, other = await cluster.start(2, 1)
-    async with grpc.aio.insecure_channel(str(node.admin_address)) as channel:
+    async with open_member_channel(str(node.admin_address)) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="decommission"):
             await admin_pb2_grpc.GossipAdminServiceStub(channel).Leave(
                 admin_pb2.LeaveRequest(timeout_seconds=1, force=True), timeout=TIMEOUT_SECONDS

@@ -8,6 +8,7 @@ import grpc
 import numpy as np
 import pytest
 from google.protobuf.message import Message
+from raw_channels import add_member_port
 from repair_peers import FULL, PeerNetwork, make_compare_request, make_row, send_raw_request
 
 from antientropy.config import RepairConfig
@@ -22,6 +23,7 @@ from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport, regis
 from antientropy.testing.transport import MemoryPeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
+from peerkit.tls.credentials import load_user_tls
 
 
 @pytest.fixture
@@ -145,11 +147,11 @@ async def test_invalid_chunk_aborts_stream_and_is_not_applied(peers: PeerNetwork
 async def test_grpc_session_works_and_rejects_oversized_requests(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(number) for number in range(2_000)])
     malformed_reports: list[str] = []
-    server = new_server(calls_max=100, on_malformed=malformed_reports.append)
+    server = new_server(calls_max=100, tls=load_user_tls(), on_malformed=malformed_reports.append)
     register(server, remote.service)
-    endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    endpoint = f"127.0.0.1:{add_member_port(server)}"
     await server.start()
-    transport = GrpcPeerTransport()
+    transport = GrpcPeerTransport(load_user_tls())
     statistics = RepairStatistics()
     client = PeerClient(
         endpoint,

@@ -12,6 +12,7 @@ import grpc
 import grpc.aio
 import pytest
 from google.protobuf.message import Message
+from raw_channels import add_member_port, open_member_channel
 from repair_peers import MessageFault
 
 from antientropy.repair.rpc.transport import (
@@ -27,8 +28,9 @@ from antientropy.repair.rpc.transport import (
 )
 from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.channels import new_server
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork
+from peerkit.tls.credentials import load_user_tls
 
 LOCAL, REMOTE = "127.0.0.1:1", "127.0.0.1:2"
 
@@ -105,15 +107,15 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
         yield Harness(echo, transport.connect(REMOTE), transport, network, malformed_reports)
         await network.close()
         return
-    server = new_server(calls_max=100, on_malformed=malformed_reports.append)
+    server = new_server(calls_max=100, tls=load_user_tls(), on_malformed=malformed_reports.append)
     register(server, echo)
-    endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    endpoint = f"127.0.0.1:{add_member_port(server)}"
     await server.start()
-    grpc_transport = GrpcPeerTransport()
+    grpc_transport = GrpcPeerTransport(load_user_tls())
     try:
         connection = grpc_transport.connect(endpoint)
         assert connection.endpoint == endpoint
-        async with open_channel(endpoint) as channel:
+        async with open_member_channel(endpoint) as channel:
             yield Harness(echo, connection, grpc_transport, None, malformed_reports, channel)
     finally:
         await grpc_transport.close()
@@ -291,11 +293,12 @@ async def test_channel_limits_reconnect_backoff_and_disables_proxy(monkeypatch: 
     """The channel disables the HTTP proxy and caps gRPC's reconnect backoff, which defaults to two minutes."""
     options: dict[str, int] = {}
 
-    def fake_channel(_target: str, **kwargs: Sequence[tuple[str, int]]) -> None:
+    def fake_channel(_target: str, _credentials: object, **kwargs: Sequence[tuple[str, int]]) -> None:
         options.update(kwargs["options"])
 
-    monkeypatch.setattr("grpc.aio.insecure_channel", fake_channel)
-    await GrpcPeerTransport()._channels.call("127.0.0.1:7000", lambda _channel, _seconds: asyncio.sleep(0), 1)
+    monkeypatch.setattr("grpc.aio.secure_channel", fake_channel)
+    transport = GrpcPeerTransport(load_user_tls())
+    await transport._channels.call("127.0.0.1:7000", lambda _channel, _seconds: asyncio.sleep(0), 1)
     assert options["grpc.max_reconnect_backoff_ms"] <= 2_000
     assert options["grpc.enable_http_proxy"] == 0
 
