@@ -214,7 +214,9 @@ def load_config(file: Path | None, options: Mapping[str, Any], option_names: Map
 
 
 @gossiper.command(
-    epilog=format_examples("export GOSSIPER_SECRET=$(gossiper secret)", "(umask 077; gossiper secret > secret)")
+    epilog=format_examples(
+        "gossiper secret", "export GOSSIPER_SECRET=$(gossiper secret)", "(umask 077; gossiper secret > secret)"
+    )
 )
 @output_option
 def secret(*, output: str) -> None:

@@ -121,7 +121,9 @@ def test_help_describes_every_setting_with_its_default() -> None:
     descriptions = dict(re.findall(r"(?ms)^ {4}(\w+): (.*?)(?=^ {0,4}\S|^$)", inspect.getdoc(GossipConfig) or ""))
     descriptions.pop("ConfigError", None)
     fields = {field.name: field.default for field in dataclasses.fields(GossipConfig)}
-    assert list(descriptions) == list(fields), "the settings must be documented in field order"
+    assert descriptions.keys() == fields.keys()
+    own_names = list(inspect.get_annotations(GossipConfig))  # Inherited fields come first, whatever their importance.
+    assert [name for name in descriptions if name in own_names] == own_names, "document the settings in field order"
     for name, default in fields.items():
         text = " ".join(descriptions[name].split())
         if default is dataclasses.MISSING:

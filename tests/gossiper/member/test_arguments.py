@@ -9,6 +9,7 @@ import math
 import typing
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -167,9 +168,9 @@ def test_methods_of_test_clusters_reject_invalid_arguments() -> None:
 @pytest.mark.parametrize("setting", [field.name for field in dataclasses.fields(GossipConfig)])
 @pytest.mark.parametrize("build", [GossipConfig, GossipConfig.from_env, Gossiper, AsyncGossiper, MemoryCluster])
 def test_setting_of_wrong_type_is_a_type_error(build: Callable[..., object], setting: str) -> None:
-    hint = str(typing.get_type_hints(GossipConfig)[setting])
-    values: list[object] = [timedelta(seconds=1), b"x", 1 if "bool" in hint else True]
-    if "tuple" in hint or not ("str" in hint or "Path" in hint):
+    annotation = typing.get_type_hints(GossipConfig)[setting]
+    values: list[object] = [timedelta(seconds=1), b"x", 1 if annotation is bool else True]
+    if not {str, Path} & {annotation, *typing.get_args(annotation)} or typing.get_origin(annotation) is tuple:
         values.append("1")
     for value in values:
         with pytest.raises(TypeError, match=f"^{setting}:") as caught:

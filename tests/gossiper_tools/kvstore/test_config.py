@@ -99,4 +99,4 @@ def test_repair_settings_are_passed_to_the_service_and_the_scheduler(tmp_path: P
 
 def test_every_setting_is_an_option_of_serve() -> None:
     options = {parameter.name for parameter in serve.params}
-    assert {field.name for field in fields(KvStoreConfig)} - options == {"gossip"}
+    assert {field.name for field in fields(KvStoreConfig)} - options == {"gossip", "secret"}
