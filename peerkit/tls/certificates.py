@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, cast
 
@@ -31,7 +32,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import LogLimiter, format_rfc3339, get_logger
-from peerkit.tls.chains import PARSE_ERRORS, ChainError, check_key, find_path, get_uris, is_authority
+from peerkit.tls.chains import PARSE_ERRORS, ChainError, check_key, check_signature, find_path, get_uris, is_authority
 from peerkit.tls.credentials import Tls, create_ssl_context
 from peerkit.tls.deny_list import DENY_FILE, DenyList, read_deny_list
 from peerkit.tls.errors import TlsError
@@ -342,7 +343,7 @@ def _load_path(directory: Path, material: KeyMaterial) -> list[x509.Certificate]
     """Return the path from this process's certificate to a trusted CA.
 
     Raises:
-        TlsError: If there is none, or if gRPC cannot use the key.
+        TlsError: If there is none, or if gRPC cannot use its keys.
     """
     for name, content in ((CA_FILE, material.ca_bundle), (CERTIFICATE_FILE, material.chain)):
         try:
@@ -352,6 +353,8 @@ def _load_path(directory: Path, material: KeyMaterial) -> list[x509.Certificate]
     try:
         path = find_path(material.chain, material.ca_bundle)
         check_key(path[0])
+        for certificate, issuer in pairwise(path):
+            check_signature(certificate, issuer)
     except (ChainError, *PARSE_ERRORS) as error:
         raise TlsError(f"peers would reject {directory / CERTIFICATE_FILE}: {error}") from None
     return path

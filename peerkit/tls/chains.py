@@ -1,4 +1,4 @@
-"""Reads certificates, finds the path from one to a trusted CA, and checks that gRPC can use its key."""
+"""Reads certificates, finds the path from one to a trusted CA, and checks that gRPC can use that path."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 #: The maximum number of intermediate CAs in a chain, which bounds the work that a peer's chain can cause.
@@ -98,17 +98,54 @@ def check_key(certificate: x509.Certificate) -> None:
     # gRPC loads Ed25519 and P-521 keys, but then fails every handshake without giving a reason.
     key = certificate.public_key()
     if isinstance(key, ec.EllipticCurvePublicKey):
-        is_usable, key_type = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1), f"ECDSA {key.curve.name}"
-    elif certificate.public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
-        is_usable, key_type = False, "RSA-PSS"
-    elif isinstance(key, rsa.RSAPublicKey):
-        is_usable, key_type = key.key_size >= _RSA_BITS_MIN, f"RSA-{key.key_size}"
+        is_usable = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
     else:
-        is_usable, key_type = False, type(key).__name__.removesuffix("PublicKey")
+        is_usable = _has_usable_rsa_key(certificate)
     if not is_usable:
         raise ChainError(
-            f"{key_type} keys are not supported; use ECDSA P-256 or P-384, or RSA with at least {_RSA_BITS_MIN} bits"
+            f"{_describe_key(certificate)} keys are not supported; use ECDSA P-256 or P-384, or RSA with at least "
+            f"{_RSA_BITS_MIN} bits"
         )
     usages = [item.value for item in certificate.extensions if isinstance(item.value, x509.KeyUsage)]
     if usages and not usages[0].digital_signature:
         raise ChainError("its key usage does not include `digital signature`")
+
+
+def check_signature(certificate: x509.Certificate, issuer: x509.Certificate) -> None:
+    """Raise ``ChainError`` unless gRPC can verify the signature that ``issuer`` has put on ``certificate``."""
+    # OpenSSL accepts more than gRPC's BoringSSL, which then fails every handshake without giving a reason.
+    key, algorithm = issuer.public_key(), certificate.signature_hash_algorithm
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        is_usable = isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+    else:
+        is_usable = isinstance(key, ed25519.Ed25519PublicKey) or _has_usable_rsa_key(issuer)
+    if not is_usable:
+        raise ChainError(
+            f"CAs with {_describe_key(issuer)} keys are not supported; use ECDSA P-256, P-384 or P-521, Ed25519, or "
+            f"RSA with at least {_RSA_BITS_MIN} bits"
+        )
+    is_pss = certificate.signature_algorithm_oid == x509.SignatureAlgorithmOID.RSASSA_PSS
+    if is_pss and isinstance(key, rsa.RSAPublicKey) and algorithm is not None:
+        supported_padding = padding.PSS(padding.MGF1(algorithm), algorithm.digest_size)
+        try:
+            key.verify(certificate.signature, certificate.tbs_certificate_bytes, supported_padding, algorithm)
+        except InvalidSignature:
+            raise ChainError("an RSA-PSS signature needs a salt as long as its hash, and that hash in MGF1") from None
+
+
+def _describe_key(certificate: x509.Certificate) -> str:
+    key = certificate.public_key()
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return f"ECDSA {key.curve.name}"
+    if isinstance(key, rsa.RSAPublicKey):
+        return "RSA-PSS" if _has_pss_key(certificate) else f"RSA-{key.key_size}"
+    return type(key).__name__.removesuffix("PublicKey")
+
+
+def _has_usable_rsa_key(certificate: x509.Certificate) -> bool:
+    key = certificate.public_key()
+    return isinstance(key, rsa.RSAPublicKey) and key.key_size >= _RSA_BITS_MIN and not _has_pss_key(certificate)
+
+
+def _has_pss_key(certificate: x509.Certificate) -> bool:
+    return certificate.public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS

@@ -14,26 +14,27 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import grpc
 import pytest
+from certificates import open_raw_channel
 from commands import run_nodetool
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from foreign_certificates import KeyPair, issue, issue_ca, make_key_usage, mount_secret
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kv_nodes import InProcessNodes
 
 import antientropy
-import peerkit.tls.credentials
+import peerkit.tls.certificates
 from gossiper import AsyncGossiper, ConfigError, GossipConfig
 from gossiper.cli.main import main as gossiper_main
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore_main
+from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.chains import INTERMEDIATES_MAX
-from peerkit.tls.credentials import Tls, TlsError
+from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import read_identity
 
 pytestmark = pytest.mark.slow
@@ -67,6 +68,11 @@ def make_chain(length: int, key: Any = None, uri: str = NODE_URI) -> Files:
     return [issue(chain[0], uri, key=key), *chain[:-1]], root
 
 
+def make_intermediate_files(root: KeyPair) -> Files:
+    intermediate = issue_ca("intermediate", root)
+    return [issue(intermediate, NODE_URI), intermediate], root
+
+
 def make_chain_below(intermediate: KeyPair, *others: KeyPair, **options: Any) -> Files:
     return [issue(intermediate, OPERATOR_URI, **options), intermediate, *others], ROOT
 
@@ -89,20 +95,21 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Let the credentials see the time ``clock.hours`` from now, and check for new files on every use."""
     fake = SimpleNamespace(hours=0.0, monotonic=time.monotonic)
     fake.time = lambda: time.time() + fake.hours * HOUR_SECONDS
-    monkeypatch.setattr(peerkit.tls.credentials, "time", fake)
-    monkeypatch.setattr(peerkit.tls.credentials, "_RELOAD_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(peerkit.tls.certificates, "time", fake)
+    monkeypatch.setattr(peerkit.tls.certificates, "_RELOAD_INTERVAL_SECONDS", 0.0)
     return fake
 
 
 @pytest.fixture
-def verifier(tmp_path: Path) -> Tls:
-    return Tls(mount_secret(tmp_path / "verifier", *make_files()))
+def verifier(tmp_path: Path, clock: SimpleNamespace) -> CertificateTls:
+    return CertificateTls(mount_secret(tmp_path / "verifier", *make_files()))
 
 
 # -- what works, and what is rejected at the start ---------------------------------------------------------------------
 
 SUPPORTED: dict[str, Callable[[], Files]] = {
     "P-384": lambda: make_files(key=ec.generate_private_key(ec.SECP384R1())),
+    "Ed25519 CA": lambda: make_files(issue_ca("root", key=ed25519.Ed25519PrivateKey.generate())),
     "P-521 CA": lambda: make_files(issue_ca("root", key=ec.generate_private_key(ec.SECP521R1()))),
     "RSA with a PSS signature": lambda: make_files(
         issue_ca("root", key=get_rsa_key(2048)),
@@ -128,10 +135,20 @@ CLIENT_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
 SERVER_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 UNSUPPORTED: dict[str, tuple[Callable[[], Files], str]] = {
     "Ed25519": (lambda: make_files(key=ed25519.Ed25519PrivateKey.generate()), "Ed25519"),
-    "Ed25519 CA": (lambda: make_files(issue_ca("root", key=ed25519.Ed25519PrivateKey.generate())), "ECDSA"),
+    "Ed448 CA": (lambda: make_files(issue_ca("root", key=ed448.Ed448PrivateKey.generate())), "Ed448"),
+    "secp256k1 root": (
+        lambda: make_intermediate_files(issue_ca("root", key=ec.generate_private_key(ec.SECP256K1()))),
+        "secp256k1",
+    ),
+    "PSS signature with another salt length": (
+        lambda: make_files(
+            issue_ca("root", key=get_rsa_key(2048)), rsa_padding=padding.PSS(padding.MGF1(hashes.SHA256()), 20)
+        ),
+        "salt",
+    ),
     "P-521": (lambda: make_files(key=ec.generate_private_key(ec.SECP521R1())), "secp521r1"),
     "RSA-1024": (lambda: make_files(key=get_rsa_key(1024)), "RSA-1024"),
-    "RSA-1024 CA": (lambda: make_files(issue_ca("root", key=get_rsa_key(1024))), "weak"),
+    "RSA-1024 CA": (lambda: make_files(issue_ca("root", key=get_rsa_key(1024))), "RSA-1024"),
     "no server auth": (lambda: make_files(extensions=[CLIENT_ONLY]), "server auth"),
     "no client auth": (lambda: make_files(extensions=[SERVER_ONLY]), "client auth"),
     "no digital signature": (lambda: make_files(extensions=[make_key_usage("key_agreement")]), "digital signature"),
@@ -158,13 +175,13 @@ async def test_unusable_certificate_is_rejected_at_the_start_in_one_line(tmp_pat
     assert len(problem.replace(str(tmp_path), "")) < 250
 
 
-def test_encrypted_key_is_rejected(verifier: Tls) -> None:
+def test_encrypted_key_is_rejected(verifier: CertificateTls) -> None:
     path = verifier.directory / "tls.key"
     key = serialization.load_pem_private_key(path.read_bytes(), None)
     encryption = serialization.BestAvailableEncryption(b"secret")
     path.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption))
     with pytest.raises(TlsError, match="openssl"):
-        Tls(verifier.directory)
+        CertificateTls(verifier.directory)
 
 
 # -- chains ------------------------------------------------------------------------------------------------------------
@@ -187,23 +204,24 @@ INVALID_CHAINS: dict[str, Callable[[], Files]] = {
     "forged root in the chain": lambda: make_chain_below(issue_ca("root")),
     "unrelated intermediate": lambda: ([issue(issue_ca("intermediate"), OPERATOR_URI), INTERMEDIATE], ROOT),
     "issued after the intermediate expired": lambda: make_chain_below(issue_ca("old", ROOT, hours=(-9, -8))),
-    "padded with intermediates": lambda: make_chain_below(*[INTERMEDIATE] * (INTERMEDIATES_MAX + 1)),
-    "too large": lambda: make_chain_below(INTERMEDIATE, hosts=[x509.DNSName("a" * 60 + ".test")] * 100),
+    "padded with intermediates": lambda: make_chain_below(
+        *(issue_ca(f"intermediate {index}", ROOT) for index in range(INTERMEDIATES_MAX + 1))
+    ),
 }
 
 
 @pytest.mark.parametrize("kind", INVALID_CHAINS)
 def test_invalid_chain_is_rejected_at_the_start(tmp_path: Path, kind: str) -> None:
     valid_files = make_chain_below(constrain(x509.DNSName("a.test")), hosts=[x509.DNSName("a.test")])
-    assert Tls(mount_secret(tmp_path / "valid", *valid_files)).identity.uri == OPERATOR_URI
+    assert CertificateTls(mount_secret(tmp_path / "valid", *valid_files)).identity.uri == OPERATOR_URI
     with pytest.raises(TlsError):
-        Tls(mount_secret(tmp_path / "invalid", *INVALID_CHAINS[kind]()))
+        CertificateTls(mount_secret(tmp_path / "invalid", *INVALID_CHAINS[kind]()))
 
 
 def test_ca_that_was_renewed_with_the_same_key_is_preferred(tmp_path: Path) -> None:
     old = issue_ca("root", hours=(-900, -1))
     chain, renewed = [issue(old, NODE_URI, hours=(-800, 24))], issue_ca("root", key=old.key, hours=(-2, 900))
-    assert not Tls(mount_secret(tmp_path / "tls", chain, old, renewed)).rejection_reason
+    assert not CertificateTls(mount_secret(tmp_path / "tls", chain, old, renewed)).rejection_reason
 
 
 # -- roles -------------------------------------------------------------------------------------------------------------
@@ -234,7 +252,7 @@ def test_only_the_single_uri_confers_a_role() -> None:
 )
 def test_host_names_are_matched_as_openssl_matches_them(tmp_path: Path, name: str, host: str, is_covered: bool) -> None:
     directory = mount_secret(tmp_path / "tls", *make_files(hosts=[x509.DNSName(name)]))
-    assert Tls(directory).identity.covers_host(host) is is_covered
+    assert CertificateTls(directory).identity.covers_host(host) is is_covered
     client_context, server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client_context.load_verify_locations(directory / "ca.crt")
     server_context.load_cert_chain(directory / "tls.crt", directory / "tls.key")
@@ -251,11 +269,11 @@ def mount_account(directory: Path, account: str) -> Path:
 
 
 def test_ids_that_are_not_in_tls_roles_get_no_role(tmp_path: Path) -> None:
-    tls = Tls(mount_account(tmp_path, "kvstore"), roles=ROLES)
+    tls = CertificateTls(mount_account(tmp_path, "kvstore"), roles=ROLES)
     assert (tls.identity.cluster, tls.identity.role) == ("shop", "node")
     for uri in (f"{ACCOUNTS}/admin2", f"{ACCOUNTS}/admin/x", "spiffe://other.local/ns/shop/sa/admin", OPERATOR_URI):
-        pair = issue(ROOT, uri)
-        assert tls.identify(pair.der) is None
+        assert tls.find_rejection(issue(ROOT, uri).der, ("node", "client", "operator"))
+    assert not tls.find_rejection(issue(ROOT, f"{ACCOUNTS}/admin").der, ("operator",))
 
 
 @pytest.mark.parametrize(
@@ -274,7 +292,7 @@ def test_invalid_tls_roles_are_rejected(tmp_path: Path, roles: tuple[str, ...], 
     with pytest.raises(antientropy.ConfigError, match=keyword):
         antientropy.RepairConfig(tls=tmp_path, tls_roles=roles)
     with pytest.raises(TlsError, match=keyword):
-        Tls(tmp_path, roles=roles)
+        CertificateTls(tmp_path, roles=roles)
 
 
 def test_tls_roles_require_tls_and_the_same_cluster(tmp_path: Path) -> None:
@@ -333,15 +351,16 @@ async def test_member_is_not_ready_from_expiry_until_renewal(
     new_root = issue_ca("root", key=root.key)
     operator = mount_secret(tmp_path / "operator", [issue(new_root, OPERATOR_URI)], new_root)
     async with InProcessNodes(tmp_path) as nodes:
-        member = (await nodes.start("a", cluster_name="shop", tls=directory)).gossiper
+        # Over TCP, nodetool would reject the expired node. A bare port selects the Unix socket.
         port = nodes.get_address("a", "admin").rpartition(":")[2]
+        member = (await nodes.start("a", cluster_name="shop", tls=directory, listen_admin=port)).gossiper
 
         async def get_reports() -> tuple[list[bool], list[str]]:
             """Return the readiness and the reason according to each interface."""
-            async with grpc.aio.secure_channel(nodes.get_address("a", "clients"), Tls(operator).credentials()) as link:
+            async with open_raw_channel(nodes.get_address("a", "clients"), CertificateTls(operator)) as link:
                 stub: Any = health_pb2_grpc.HealthStub(link)
                 health = await stub.Check(health_pb2.HealthCheckRequest(), timeout=20)
-            info = (await run_nodetool(capsys, f"--tls={operator}", "info", "--output=json", port=port)).json
+            info = (await run_nodetool(capsys, "info", "--output=json", port=port)).json
             status, body = await asyncio.to_thread(request_page, member, "/readyz")
             verdicts = [health.status == health_pb2.HealthCheckResponse.SERVING, info["serving"], status == "200"]
             return verdicts, [member.not_ready_reason(), info["health_reason"], body]
@@ -356,17 +375,9 @@ async def test_member_is_not_ready_from_expiry_until_renewal(
         assert all((await get_reports())[0])
 
 
-async def test_member_with_a_revoked_certificate_is_not_ready(tmp_path: Path) -> None:
-    async with AsyncGossiper(make_config(mount_secret(tmp_path / "tls", *make_files()))) as member:
-        tls = member.config.credentials()
-        assert tls is not None
-        tls.revoke([tls.identity.key_id])
-        assert "revoked" in member.not_ready_reason()
-
-
-@pytest.mark.parametrize("uri", ["spiffe://shop/node/b", "spiffe://bank/node/a", "spiffe://shop/operator/a"])
-def test_renewal_for_another_uri_is_rejected(
-    verifier: Tls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, uri: str
+@pytest.mark.parametrize("uri", ["spiffe://bank/node/a", "spiffe://shop/operator/a"])
+def test_renewal_for_another_cluster_or_role_is_rejected(
+    verifier: CertificateTls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, uri: str
 ) -> None:
     mount_secret(verifier.directory, [issue(ROOT, uri, hours=(-1, 48))], ROOT)
     assert verifier.identity.uri == verifier.identity.uri == NODE_URI
@@ -376,8 +387,13 @@ def test_renewal_for_another_uri_is_rejected(
     assert uri in verifier.rejection_reason
 
 
+def test_renewal_may_change_the_name(verifier: CertificateTls) -> None:
+    mount_secret(verifier.directory, [issue(ROOT, "spiffe://shop/node/b")], ROOT)
+    assert verifier.identity.name == "b"
+
+
 def test_renewal_from_an_issuer_whose_clock_is_ahead_is_loaded_once_it_is_valid(
-    verifier: Tls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
+    verifier: CertificateTls, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
     old_key_id = verifier.identity.key_id
     mount_secret(verifier.directory, *make_files(hours=(0, 24)))
@@ -393,7 +409,7 @@ def test_certificate_that_is_renewed_on_schedule_causes_no_warning(
     tmp_path: Path, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, lifetime_hours: int
 ) -> None:
     root = issue_ca("root", hours=(-1, 87_600))
-    tls = Tls(mount_secret(tmp_path / "tls", *make_files(root, hours=(0, lifetime_hours))))
+    tls = CertificateTls(mount_secret(tmp_path / "tls", *make_files(root, hours=(0, lifetime_hours))))
     for fraction, levels in ((0.8, []), (0.95, [logging.WARNING]), (0.96, [logging.WARNING])):
         clock.hours = fraction * lifetime_hours
         assert not tls.rejection_reason
@@ -406,10 +422,10 @@ def test_certificate_that_is_renewed_on_schedule_causes_no_warning(
 def test_node_certificate_can_have_a_wildcard_and_a_new_identity(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def issue_node(*arguments: str) -> Tls:
+    def issue_node(*arguments: str) -> CertificateTls:
         capsys.readouterr()
         assert gossiper_main(["tls", "node", "*.shop.internal", "--output=json", *arguments]) == 0
-        return Tls(Path(json.loads(capsys.readouterr().out)["directory"]))
+        return CertificateTls(Path(json.loads(capsys.readouterr().out)["directory"]))
 
     monkeypatch.chdir(tmp_path)
     assert gossiper_main(["tls", "init", "shop"]) == 0

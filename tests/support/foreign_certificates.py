@@ -12,7 +12,7 @@ from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 
 LOOPBACK = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
 
@@ -55,7 +55,7 @@ def issue(
         builder = builder.add_extension(extension, critical=not isinstance(extension, x509.ExtendedKeyUsage))
     if names := [*map(x509.UniformResourceIdentifier, uris), *hosts]:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=not subject)
-    algorithm = None if isinstance(issuer_key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
+    algorithm = None if isinstance(issuer_key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else hashes.SHA256()
     return KeyPair(builder.sign(issuer_key, algorithm, rsa_padding=rsa_padding), key)
 
 
