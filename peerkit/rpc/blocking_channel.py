@@ -52,7 +52,7 @@ def open_blocking_channel(endpoint: str, tls: Tls | None, options: Sequence[tupl
 
 @grpc.Call.register
 class _ConnectError(grpc.RpcError):
-    """A failed pre-flight, in the form of a failed call."""
+    """A failed check of the server, in the form of a failed call."""
 
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(details)
@@ -87,15 +87,17 @@ class _VerifiedChannel:
 
     def unary_unary(self, method: str, **codecs: Any) -> Callable[..., Any]:
         def call(request: Any, *, timeout: float) -> Any:
-            return self._invoke(
+            _, response = self._invoke(
                 timeout, lambda channel, seconds: channel.unary_unary(method, **codecs)(request, timeout=seconds)
             )
+            return response
 
         return call
 
     def unary_stream(self, method: str, **codecs: Any) -> Callable[..., Any]:
         def call(request: Any, *, timeout: float) -> _ResponseStream:
             return _ResponseStream(
+                self._tls,
                 partial(self._invoke, timeout),
                 lambda channel, seconds: channel.unary_stream(method, **codecs)(request, timeout=seconds),
             )
@@ -107,7 +109,8 @@ class _VerifiedChannel:
         if self._current is not None:
             self._current.channel.close()
 
-    def _invoke(self, timeout_seconds: float, operation: _Operation) -> Any:
+    def _invoke(self, timeout_seconds: float, operation: _Operation) -> tuple[Pin, Any]:
+        """Run ``operation``, and return the pin of the server that it reached and its result."""
         deadline, attempt = time.monotonic() + timeout_seconds, 0
         while True:
             current = self._get_channel(deadline, is_retry=attempt > 0)
@@ -120,7 +123,7 @@ class _VerifiedChannel:
                 attempt += 1
             else:
                 current.has_connected = True
-                return result
+                return current.pin, result
 
     def _get_channel(self, deadline: float, *, is_retry: bool) -> _PinnedChannel:
         if self._is_closed:
@@ -164,7 +167,9 @@ class _VerifiedChannel:
 class _ResponseStream:
     """The responses of a call that starts when the first one is read, because only then can it fail to connect."""
 
-    def __init__(self, invoke: Callable[[_Operation], Any], start: _Operation) -> None:
+    def __init__(self, tls: Tls, invoke: Callable[[_Operation], tuple[Pin, Any]], start: _Operation) -> None:
+        self._tls = tls
+        self._pin: Pin | None = None
         self._invoke = invoke
         self._start = start
         self._call: Any = None
@@ -174,7 +179,15 @@ class _ResponseStream:
         return self
 
     def __next__(self) -> Any:
-        return self._invoke(self._read_first) if self._call is None else next(self._call)
+        if self._pin is None:
+            self._pin, response = self._invoke(self._read_first)
+        else:
+            response = next(self._call)
+        # Otherwise a long scan would keep accepting the rows of a server that was denied after it started.
+        if any(map(self._tls.is_denied, self._pin.certificates)):
+            self.cancel()
+            raise _ConnectError(grpc.StatusCode.UNAVAILABLE, f"the certificate of {self._pin.address} is denied")
+        return response
 
     def cancel(self) -> bool:
         self._is_cancelled = True

@@ -15,13 +15,13 @@ from cryptography import x509
 
 from peerkit.files import read_file
 from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
-from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri
+from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri, resolve_uri
 
 DENY_FILE: Final = "deny.txt"
 
 _ENTRY_PATTERN: Final = re.compile(r"#.*|-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----|\S+", re.ASCII)
 #: The syntax of a SPIFFE ID with a path. It excludes wildcards and trailing punctuation, which would deny nobody.
-_URI_PATTERN: Final = re.compile(r"spiffe://[\w.~%-]+(/[\w.~%-]+)+", re.ASCII)
+_URI_PATTERN: Final = re.compile(r"spiffe://[\w.~%-]+(/[\w.~%@-]+)+", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +61,8 @@ def read_deny_list(directory: Path, roles: RoleMap) -> DenyList:
 
 def _parse_entry(entry: str, roles: RoleMap) -> str:
     if _URI_PATTERN.fullmatch(entry):
+        if not roles and resolve_uri(entry, roles) is None:  # A misspelled role would silently deny nobody.
+            raise ValueError("expected a URI of the form spiffe://CLUSTER/ROLE/NAME, with node, client or operator")
         return canonicalize_uri(entry, roles)
     try:
         certificate = x509.load_pem_x509_certificate(entry.encode())
