@@ -10,11 +10,13 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from certificates import open_raw_channel
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
 from peerkit.rpc.admission import LARGE_REQUESTS_BUDGET_BYTES, UNVERIFIED_READS_MAX
-from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
+from peerkit.tls.credentials import Tls, load_user_tls
 
 MALFORMED_MESSAGE = b"\xff\xff\xff\xff noise"
 COMPARE = "/antientropy.v1.RepairPeerService/Compare"
@@ -60,20 +62,26 @@ class FakeServicer:
 class Harness:
     """A server with admission control, its fake servicer and a channel to it."""
 
-    def __init__(self) -> None:
+    address: str
+    channel: grpc.aio.Channel
+
+    def __init__(self, tls: Tls | None) -> None:
+        self.tls = tls
         self.peer = FakeServicer()
         self.malformed_counts: Counter[str] = Counter()
-        self.server = new_server(calls_max=100, on_malformed=lambda method: self.malformed_counts.update([method]))
+        self.server = new_server(
+            calls_max=100, tls=tls, on_malformed=lambda method: self.malformed_counts.update([method])
+        )
         peer: Any = self.peer
         repair_pb2_grpc.add_RepairPeerServiceServicer_to_server(peer, self.server)
         add_health_and_reflection(self.server, lambda: "")
-        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
-        self.channel = open_channel(self.address)
 
 
-@pytest.fixture
-async def harness() -> AsyncIterator[Harness]:
-    instance = Harness()
+@pytest.fixture(params=["plaintext", "secret"])
+async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
+    instance = Harness(load_user_tls() if request.param == "secret" else None)
+    instance.address = await listen(instance.server, "127.0.0.1:0", instance.tls)
+    instance.channel = open_raw_channel(instance.address, instance.tls)
     await instance.server.start()
     async with instance.channel:
         yield instance
@@ -122,7 +130,7 @@ async def test_malformed_message_is_rejected_counted_and_logged_once(
 async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(5):
         harness.peer.fetch_finished.clear()
-        async with open_channel(harness.address, None, **{"http2.bdp_probe": 0}) as channel:
+        async with open_raw_channel(harness.address, harness.tls, **{"http2.bdp_probe": 0}) as channel:
             stub: Any = repair_pb2_grpc.RepairPeerServiceStub(channel)
             unread_call = stub.Fetch(repair_pb2.FetchRequest(session=1_000_000), timeout=10)
             await unread_call.initial_metadata()
@@ -167,7 +175,7 @@ async def test_sender_of_large_invalid_messages_is_throttled_without_blocking_ot
 ) -> None:
     """Only the offending sender is throttled. A large message costs far more to read than to send."""
     monkeypatch.setattr("peerkit.rpc.admission.PENALTY_SECONDS", 60.0)
-    async with open_channel(harness.address) as channel:
+    async with open_raw_channel(harness.address, harness.tls) as channel:
         compare: Any = harness.channel.unary_unary(COMPARE)
         peer: Any = channel.unary_unary(COMPARE)
         for call in (compare, peer):
@@ -185,7 +193,7 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
     monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
     peer: Any = harness.channel.unary_unary(COMPARE)
     await peer(b"", timeout=10)
-    async with open_channel(harness.address) as channel:
+    async with open_raw_channel(harness.address, harness.tls) as channel:
         new_connection: Any = channel
         slow_calls = [new_connection.stream_unary(PUSH)(timeout=60) for _ in range(UNVERIFIED_READS_MAX)]
         await asyncio.gather(*(call.wait_for_connection() for call in slow_calls))

@@ -27,7 +27,7 @@ async def bind() -> AsyncIterator[Listen]:
 
     async def bind(endpoint: str) -> str:
         servers.append(server := new_server(calls_max=1))
-        return await listen(server, endpoint)
+        return await listen(server, endpoint, None)
 
     yield bind
     for server in servers:
@@ -79,7 +79,7 @@ async def test_connection_limit_reserves_file_descriptors_for_other_listeners(
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40, 40))
     server = new_server(calls_max=1)
-    host, port = (await listen(server, "127.0.0.1:0")).split(":")
+    host, port = (await listen(server, "127.0.0.1:0", None)).split(":")
     await server.start()
     connections = [await asyncio.open_connection(host, int(port)) for _ in range(15)]
     for _, writer in connections:
@@ -104,7 +104,7 @@ async def test_grpc_traceback_about_an_abandoned_call_is_dropped_only_for_our_se
 
 
 async def test_replacing_a_channel_disturbs_neither_its_last_call_nor_its_successor() -> None:
-    channels, endpoint, may_fail = Channels(), "127.0.0.1:1", asyncio.Event()
+    channels, endpoint, may_fail = Channels(None), "127.0.0.1:1", asyncio.Event()
     states: list[grpc.ChannelConnectivity] = []
 
     async def fail_late(channel: grpc.aio.Channel, _seconds: float) -> None:

@@ -17,12 +17,14 @@ import grpc.aio
 import pytest
 from certificates import Authority
 
-import peerkit.tls.credentials
+import peerkit.tls.certificates
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.credentials import Tls, TlsError, get_shared_tls
+from peerkit.tls.certificates import CertificateTls
+from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import CLIENT, NODE, OPERATOR
+from peerkit.tls.settings import SecuritySettings, load_credentials
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 DAY_SECONDS = 86_400
@@ -38,12 +40,12 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Replace the monotonic clock of the credentials with ``clock.now``."""
     fake = SimpleNamespace(now=100.0, time=time.time)
     fake.monotonic = lambda: fake.now
-    monkeypatch.setattr(peerkit.tls.credentials, "time", fake)
+    monkeypatch.setattr(peerkit.tls.certificates, "time", fake)
     return fake
 
 
 @asynccontextmanager
-async def serve(tls: Tls | None, roles: tuple[str, ...] = ("node",)) -> AsyncIterator[str]:
+async def serve(tls: CertificateTls | None, roles: tuple[str, ...] = ("node",)) -> AsyncIterator[str]:
     server = new_server(calls_max=10, tls=tls, roles=roles)
     add_health_and_reflection(server, lambda: "")
     endpoint = await listen(server, "127.0.0.1:0", tls)
@@ -52,6 +54,10 @@ async def serve(tls: Tls | None, roles: tuple[str, ...] = ("node",)) -> AsyncIte
         yield endpoint
     finally:
         await server.stop(None)
+
+
+def make_credentials(tls: CertificateTls) -> grpc.ChannelCredentials:
+    return grpc.ssl_channel_credentials(tls.material.ca_bundle, tls.material.key, tls.material.chain)
 
 
 async def call(endpoint: str, credentials: grpc.ChannelCredentials) -> grpc.StatusCode:
@@ -67,7 +73,7 @@ async def call(endpoint: str, credentials: grpc.ChannelCredentials) -> grpc.Stat
 def test_identity_is_parsed_and_hosts_are_canonical(tmp_path: Path) -> None:
     create_ca(tmp_path, "my/shop")
     issue_certificate(tmp_path, tmp_path / "node", "node", name="a b", hosts=["0:0:0:0:0:0:0:1", "LocalHost"])
-    identity = Tls(tmp_path / "node").identity
+    identity = CertificateTls(tmp_path / "node").identity
     assert (identity.cluster, identity.role, identity.name) == ("my/shop", "node", "a b")
     assert (str(identity), identity.hosts) == ("spiffe://my%2Fshop/node/a%20b", ("::1", "localhost"))
 
@@ -77,58 +83,57 @@ def test_missing_or_corrupt_file_is_named(ca: Authority, name: str) -> None:
     directory = ca.issue("node")
     (directory / name).write_text("not PEM")
     with pytest.raises(TlsError, match=name) as error:
-        Tls(directory)
+        CertificateTls(directory)
     assert "match" not in str(error.value).replace(str(directory), "")
     (directory / name).unlink()
     with pytest.raises(TlsError, match=name):
-        Tls(directory)
+        CertificateTls(directory)
 
 
 def test_key_of_another_certificate_is_rejected(ca: Authority) -> None:
     directory = ca.issue("node")
     shutil.copy(ca.issue("other") / "tls.key", directory)
     with pytest.raises(TlsError, match="match"):
-        Tls(directory)
+        CertificateTls(directory)
 
 
 def test_certificate_that_peers_would_reject_is_not_loaded(ca: Authority, tmp_path: Path) -> None:
     with pytest.raises(TlsError, match="expired"):
-        Tls(ca.issue("old", days=-0.01))
+        CertificateTls(ca.issue("old", days=-0.01))
     directory = ca.issue("node")
     shutil.copy(Authority(tmp_path / "other").directory / "ca.crt", directory)
     with pytest.raises(TlsError, match="issuer"):
-        Tls(directory)
+        CertificateTls(directory)
 
 
 def test_credentials_are_shared_within_a_process(ca: Authority) -> None:
     directory = ca.issue("node")
-    assert get_shared_tls(directory, True) is get_shared_tls(directory, True)
-    assert (get_shared_tls(directory, True).optional, Tls(directory).optional) == (True, False)
+    assert load_credentials(SecuritySettings(tls=directory)) is load_credentials(SecuritySettings(tls=directory))
 
 
 def test_changed_files_are_reloaded_once_per_second(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    tls = Tls(ca.issue("node", host_id="first"))
-    credentials = tls.credentials()
+    tls = CertificateTls(ca.issue("node", host_id="first"))
+    material = tls.material
     assert not caplog.records
     clock.now += 1
-    assert tls.credentials() is credentials
+    assert tls.material is material
     ca.issue("node", host="127.0.0.2")
     clock.now += 0.5
     assert tls.identity.hosts == ("127.0.0.1",)
     clock.now += 0.5
     assert tls.identity.hosts == ("127.0.0.2",)
-    renewed = tls.credentials()
+    renewed = tls.material
     clock.now += 1
-    assert tls.credentials() is renewed is not credentials
+    assert tls.material is renewed is not material
 
 
 def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
-    tls = Tls(ca.issue("node", host_id="first"))
+    tls = CertificateTls(ca.issue("node", host_id="first"))
     (tls.directory / "tls.key").unlink()
     for _ in range(2):
         clock.now += 1
@@ -140,13 +145,14 @@ def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
 def test_expiry_is_logged_two_weeks_in_advance(
     ca: Authority, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture, days_later: float, keyword: str | None
 ) -> None:
-    tls = Tls(ca.issue("node", days=365))
-    expires_at = Tls(tls.directory).current_files().expires_at
+    tls = CertificateTls(ca.issue("node", days=365))
+    expires_at = CertificateTls(tls.directory).identity.expires_at
     clock.time = lambda: expires_at - (365 - days_later) * DAY_SECONDS
+    clock.now += 1
     assert tls.seconds_left == pytest.approx((365 - days_later) * DAY_SECONDS)
     assert len(caplog.records) == (keyword is not None)
     for record in caplog.records:
-        assert record.name == Tls.__module__
+        assert record.name == CertificateTls.__module__
         assert re.search(f"{tls.directory}/tls.crt.*{keyword}", record.message)
 
 
@@ -160,9 +166,9 @@ async def test_caller_needs_both_the_cluster_and_an_allowed_role(
     directories = ca.issue("server"), caller_ca.issue("caller", role)
     for directory in directories:
         (directory / "ca.crt").write_bytes(b"".join((one.directory / "ca.crt").read_bytes() for one in (ca, caller_ca)))
-    server, caller = map(Tls, directories)
+    server, caller = map(CertificateTls, directories)
     async with serve(server, roles=("node", "operator")) as endpoint:
-        status = await call(endpoint, caller.credentials())
+        status = await call(endpoint, make_credentials(caller))
     is_allowed = cluster == "shop" and role != "client"
     assert status is (grpc.StatusCode.OK if is_allowed else grpc.StatusCode.PERMISSION_DENIED)
     assert (str(caller.identity) in caplog.text) is not is_allowed
@@ -170,20 +176,20 @@ async def test_caller_needs_both_the_cluster_and_an_allowed_role(
 
 async def test_caller_without_a_certificate_is_rejected(ca: Authority) -> None:
     anonymous = grpc.ssl_channel_credentials((ca.directory / "ca.crt").read_bytes())
-    async with serve(Tls(ca.issue("server"))) as endpoint:
+    async with serve(CertificateTls(ca.issue("server"))) as endpoint:
         assert await call(endpoint, anonymous) is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_server_presents_a_renewed_certificate(ca: Authority, tmp_path: Path, clock: SimpleNamespace) -> None:
     new_ca = Authority(tmp_path / "new")
-    old_caller, new_caller = Tls(ca.issue("caller")), Tls(new_ca.issue("caller"))
-    server = Tls(ca.issue("server"))
+    old_caller, new_caller = CertificateTls(ca.issue("caller")), CertificateTls(new_ca.issue("caller"))
+    server = CertificateTls(ca.issue("server"))
     async with serve(server) as endpoint:
-        assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.OK
+        assert await call(endpoint, make_credentials(old_caller)) is grpc.StatusCode.OK
         shutil.copytree(new_ca.issue("server", host_id=server.identity.name), server.directory, dirs_exist_ok=True)
         clock.now += 1
-        assert await call(endpoint, new_caller.credentials()) is grpc.StatusCode.OK
-        assert await call(endpoint, old_caller.credentials()) is grpc.StatusCode.UNAVAILABLE
+        assert await call(endpoint, make_credentials(new_caller)) is grpc.StatusCode.OK
+        assert await call(endpoint, make_credentials(old_caller)) is grpc.StatusCode.UNAVAILABLE
 
 
 def test_role_names_match_existing_certificates() -> None:
@@ -194,9 +200,10 @@ def test_handshake_callback_returns_each_new_certificate_once(
     ca: Authority, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _initial, fetch, **_: fetch)
-    tls = Tls(ca.issue("server"))
+    tls = CertificateTls(ca.issue("server"))
     fetch: Any = tls.server_credentials()
     assert fetch() is None
     ca.issue("server")
     clock.now += 1
-    assert [fetch(), fetch()] == [tls.current_files().server, None]
+    assert isinstance(fetch(), grpc.ServerCertificateConfiguration)
+    assert fetch() is None

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import grpc
 import pytest
+from certificates import open_raw_channel
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
@@ -29,11 +30,11 @@ from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2
-from gossiper_tools.kvstore import KvStoreNode
+from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
 from gossiper_tools.kvstore.errors import NotEnoughReplicasError
 from gossiper_tools.kvstore.membership import SCHEMA_VERSION
 from gossiper_tools.kvstore.v1 import kvstore_pb2
-from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.channels import new_server
 from peerkit.rpc.safe_parse import get_request_parser
 
 pytestmark = pytest.mark.slow
@@ -262,9 +263,10 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
         method for service in SERVICES[listener] for method in service.methods if method.name not in EXCLUDED_METHODS
     ]
     async with InProcessNodes(tmp_path) as nodes:
-        node = await nodes.start("1")
-        valid_values = build_valid_values(node)
-        async with open_channel(getattr(node.addresses, listener)) as channel:
+        is_plaintext = route == "direct"  # A direct call has no certificate.
+        node = await nodes.start("1", plaintext=is_plaintext)
+        valid_values, tls = build_valid_values(node), node.gossiper.config.credentials()
+        async with open_raw_channel(getattr(node.addresses, listener), tls) as channel:
 
             async def send() -> None:
                 method = rng.choice(methods)
@@ -281,9 +283,9 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 
             for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
                 await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
-        # A well-formed message on the peer port can add a replica (see SECURITY.md). Writes then lack a majority.
+        # A well-formed message on the peer port can add a replica. Writes then lack a majority.
         has_new_replica = listener == "peers" and node.membership.placement().replication_factor > 1
-        async with create_client(node) as client:
+        async with AsyncKeyValueClient(node.addresses.clients, plaintext=is_plaintext) as client:
             with pytest.raises(NotEnoughReplicasError) if has_new_replica else nullcontext():
                 assert await client.put(b"city", b"Paris") > 0
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
@@ -307,7 +309,7 @@ async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_
             state.generation = node.gossiper.generation
             state.values.add(key="SCHEMA", version=16, value=SCHEMA_VERSION)
             state.values.add(key="STATUS", version=16, value="NORMAL")
-        async with open_channel(node.addresses.peers) as channel:
+        async with open_raw_channel(node.addresses.peers, node.gossiper.config.credentials()) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
             assert await call_method(channel, deliver, forged_message.SerializeToString()) is grpc.StatusCode.OK
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}

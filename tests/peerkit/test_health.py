@@ -25,7 +25,7 @@ async def test_health_status_follows_member_readiness() -> None:
     member = AsyncGossiper(GossipConfig(cluster_name="health", listen="127.0.0.1:0", interval_seconds=0.1))
     server = new_server(calls_max=4)
     add_health_and_reflection(server, member.not_ready_reason, SERVICE)
-    address = await listen(server, "127.0.0.1:0")
+    address = await listen(server, "127.0.0.1:0", None)
     await server.start()
     async with open_channel(address) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)

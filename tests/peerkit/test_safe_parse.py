@@ -30,7 +30,7 @@ def count_parsed_fields(message: Message) -> int:
     for field, value in message.ListFields():
         items = value if is_repeated(field) else [value]
         count += len(items)
-        if field.message_type is not None and field.message_type.name not in {"Sender", "Value"}:
+        if field.message_type is not None and field.message_type.name not in {"Sender", "Value", "UserEvent"}:
             count += sum(map(count_parsed_fields, items))
     return count
 

@@ -1,15 +1,13 @@
-"""Tests that both ends of every connection check the other's cluster, role and revocation."""
+"""Tests that both ends of every connection check the other's secret, or its cluster and role."""
 
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
-import ipaddress
 import itertools
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,218 +16,42 @@ import dns.rdata
 import grpc
 import grpc.aio
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from certificates import open_raw_channel
+from tls_peers import (
+    CALL_ERRORS,
+    CALLERS,
+    DEADLINE_SECONDS,
+    NODE_URI,
+    PUSH,
+    Peer,
+    SecretWorld,
+    World,
+    drain,
+    load_tls,
+    make_call,
+    make_settings,
+    ping,
+    ping_as,
+)
 
 import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
-from antientropy.repair.rpc.transport import METHODS, CallError, GrpcPeerTransport
-from antientropy.v1 import repair_pb2
+from antientropy.repair.rpc.transport import METHODS
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.core.messages import GossipDigestAck2, Heartbeat, Sender, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, TransportError
-from gossiper.metrics import GossipMetrics
-from gossiper.transport.grpc import GrpcTransport
-from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient
-from gossiper_tools.kvstore.errors import KvStoreError
-from gossiper_tools.kvstore.transport import ReplicaTransport
-from gossiper_tools.kvstore.v1 import kvstore_pb2
-from gossiper_tools.nodetool.connection import NodeClient
-from gossiper_tools.nodetool.errors import NodetoolError
-from peerkit.rpc.admission import require_tls
-from peerkit.rpc.channels import Channels, listen, new_server, open_channel
-from peerkit.tls.ca import create_ca
-from peerkit.tls.credentials import Tls
+from peerkit.rpc.channels import listen, new_server
+from peerkit.tls.secret import MEMBER_NAME
 
-DEADLINE_SECONDS = 20.0
-NODE_URI = "spiffe://shop/node/server"
-PUSH = GossipDigestAck2(Sender("shop", 2, "127.0.0.1:9", 1), ())
-WATCH = WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 5)
-CALL_ERRORS = (KvStoreError, NodetoolError, CallError, TransportError)
-
-
-class Peer(grpc.GenericRpcHandler):
-    """A server that records every request. ``Hang`` and ``Fetch`` send one response and never finish."""
-
-    def __init__(self) -> None:
-        self.requests: list[str] = []
-        self.hanging = asyncio.Event()
-        self.ended = asyncio.Event()
-        self.endpoint = ""
-        self.server: Any = None
-
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        async def reply(requests: AsyncIterator[bytes], _context: Any) -> AsyncIterator[bytes]:
-            await drain(requests)
-            self.requests.append(handler_call_details.method)
-            yield b""
-            if handler_call_details.method.endswith(("Hang", "Fetch")):
-                self.hanging.set()
-                try:
-                    await asyncio.Event().wait()
-                finally:
-                    self.ended.set()
-
-        return grpc.stream_stream_rpc_method_handler(reply)
-
-
-class World:
-    """A CA that signs anything, and the servers and channels of one test."""
-
-    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
-        self.directory = directory
-        self.stack = stack
-        self._numbers = itertools.count()
-        create_ca(directory, "shop")
-
-    def issue(self, uri: str = NODE_URI, hosts: Sequence[str] = ("127.0.0.1",), *, is_ca: bool = False) -> Path:
-        ca_pem = (self.directory / "ca.crt").read_bytes()
-        ca_key: Any = serialization.load_pem_private_key((self.directory / "ca.key").read_bytes(), None)
-        key, now = ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC)
-        names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(uri)] if uri else []
-        for host in hosts:
-            try:
-                names.append(x509.IPAddress(ipaddress.ip_address(host)))
-            except ValueError:
-                names.append(x509.DNSName(host))
-        certificate = (
-            x509.CertificateBuilder(x509.load_pem_x509_certificate(ca_pem).subject, x509.Name([]), key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(now - dt.timedelta(minutes=1))
-            .not_valid_after(now + dt.timedelta(days=30))
-            .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
-            .add_extension(x509.SubjectAlternativeName(names), critical=True)
-            .sign(ca_key, hashes.SHA256())
-        )
-        target, pem = self.directory / str(next(self._numbers)), serialization.Encoding.PEM
-        target.mkdir()
-        (target / "ca.crt").write_bytes(ca_pem)
-        (target / "tls.crt").write_bytes(certificate.public_bytes(pem))
-        (target / "tls.key").write_bytes(
-            key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        )
-        return target
-
-    def make_tls(self, *, optional: bool = False) -> Tls:
-        return Tls(self.issue("spiffe://shop/node/caller"), optional=optional)
-
-    def make_channels(self, tls: Tls) -> Channels:
-        channels = Channels(tls)
-        self.stack.push_async_callback(channels.close, 0)
-        return channels
-
-    async def start(self, server: grpc.aio.Server) -> None:
-        await server.start()
-        self.stack.push_async_callback(server.stop, None)
-
-    async def serve(
-        self, directory: Path | None, endpoint: str = "127.0.0.1:0", server: Any = None, tls: Tls | None = None
-    ) -> Peer:
-        """Start a peer that presents the certificate in ``directory``. With ``tls``, its service checks callers."""
-        peer = Peer()
-        peer.server = server or grpc.aio.server()
-        require_tls(peer.server, tls, ["node"]).add_generic_rpc_handlers([peer])
-        if directory is None:
-            port = peer.server.add_insecure_port(endpoint)
-        else:
-            ca, key, certificate = read_files(directory)
-            port = peer.server.add_secure_port(endpoint, grpc.ssl_server_credentials([(key, certificate)], ca, True))
-        peer.endpoint = f"{endpoint.rpartition(':')[0]}:{port}"
-        await self.start(peer.server)
-        return peer
-
-    async def serve_checked(self, kind: str, tls: Tls) -> Peer:
-        """Start a peer whose callers are checked by either its server or its service."""
-        if kind == "server":
-            return await self.serve(tls.directory, server=new_server(calls_max=10, tls=tls))
-        return await self.serve(tls.directory, tls=tls)
-
-    async def start_gossip(self, tls: Tls) -> tuple[GrpcTransport, str]:
-        transport = GrpcTransport("127.0.0.1:0", metrics=GossipMetrics(), tls=tls)
-        self.stack.push_async_callback(transport.stop, 0)
-        return transport, await transport.start(lambda request: Heartbeat(request.sender, 1))
+EVERY_WORLD = pytest.mark.parametrize("world", [World, SecretWorld], ids=["certificate", "secret"], indirect=True)
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
+async def world(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[World]:
     async with AsyncExitStack() as stack:
-        yield World(tmp_path / "ca", stack)
-
-
-def read_files(directory: Path) -> list[bytes]:
-    return [(directory / name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
-
-
-async def ping(channels: Channels, endpoint: str, method: str = "/a/Ping", seconds: float = DEADLINE_SECONDS) -> str:
-    """Return "OK", or the status and the details of the failure."""
-    try:
-        await channels.call(endpoint, lambda channel, left: channel.unary_unary(method)(b"", timeout=left), seconds)
-    except grpc.aio.AioRpcError as error:
-        return f"{error.code().name}: {error.details()}"
-    return "OK"
-
-
-async def ping_as(directory: Path | None, endpoint: str, method: str = "/a/Ping") -> str:
-    credentials = None if directory is None else grpc.ssl_channel_credentials(*read_files(directory))
-    async with open_channel(endpoint, credentials) as channel:
-        send: Any = channel.unary_unary(method)
-        call = send(b"", timeout=DEADLINE_SECONDS)
-        return f"{(await call.code()).name}: {await call.details()}"
+        yield getattr(request, "param", World)(tmp_path / "ca", stack)
 
 
 # -- callers check servers ---------------------------------------------------------------------------------------------
-
-Call = Callable[[], Awaitable[object]]
-CALLERS = (
-    *("gossip", "repair", "repair stream", "repair upload", "replica", "nodetool"),
-    *("client", "client scan", "async client", "async scan"),
-)
-
-
-async def make_call(world: World, caller: str, endpoint: str) -> Call:
-    """Return a function that calls ``endpoint``, using the same client each time."""
-    tls, stack = world.make_tls(), world.stack
-    if caller == "gossip":
-        gossip, _ = await world.start_gossip(tls)
-        return lambda: gossip.send(endpoint, PUSH, DEADLINE_SECONDS)
-    if caller.startswith("repair"):
-        connection = (await stack.enter_async_context(closing_async(GrpcPeerTransport(tls)))).connect(endpoint)
-        if caller == "repair":
-            return lambda: connection.unary("Close", repair_pb2.CloseRequest(), DEADLINE_SECONDS)
-        if caller == "repair upload":
-            return lambda: connection.request_stream("Push", iter_pushes(), DEADLINE_SECONDS, DEADLINE_SECONDS)
-        return lambda: drain(
-            connection.response_stream("Send", repair_pb2.SendRequest(), DEADLINE_SECONDS, DEADLINE_SECONDS)
-        )
-    if caller == "replica":
-        replicas = await stack.enter_async_context(closing_async(ReplicaTransport(tls)))
-        return lambda: replicas.call(endpoint, "ApplyRows", kvstore_pb2.ApplyRowsRequest(), DEADLINE_SECONDS)
-    if caller == "nodetool":
-        host, _, port = endpoint.rpartition(":")
-        node = stack.enter_context(NodeClient(host, int(port), DEADLINE_SECONDS, tls.directory))
-        return lambda: asyncio.to_thread(node.query, "GetNodeInfo")
-    if caller.startswith("client"):
-        client = stack.enter_context(KeyValueClient(endpoint, tls=tls.directory))
-        return lambda: asyncio.to_thread(lambda: client.put(b"k", b"v") if caller == "client" else list(client.scan()))
-    async_client = await stack.enter_async_context(AsyncKeyValueClient(endpoint, tls=tls.directory))
-    return lambda: async_client.put(b"k", b"v") if caller == "async client" else drain(async_client.scan())
-
-
-async def iter_pushes() -> AsyncIterator[repair_pb2.PushRequest]:
-    yield repair_pb2.PushRequest()
-
-
-async def drain(items: AsyncIterator[Any]) -> list[Any]:
-    return [item async for item in items]
-
-
-@asynccontextmanager
-async def closing_async(resource: Any) -> AsyncIterator[Any]:
-    try:
-        yield resource
-    finally:
-        await resource.close()
 
 
 @pytest.mark.slow
@@ -264,6 +86,23 @@ async def test_each_new_certificate_at_an_address_is_verified_again(world: World
     assert [len(peer.requests) for peer in (first, renewed, impostor)] == [1, 1, 0]
 
 
+@pytest.mark.slow
+@EVERY_WORLD
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_no_request_reaches_an_outsider_that_takes_over_an_address(world: World, caller: str) -> None:
+    peer = await world.serve(world.issue())
+    call = await make_call(world, caller, peer.endpoint)
+    await call()
+    assert peer.requests
+    for directory in world.issue_outsider(), None:
+        await peer.server.stop(DEADLINE_SECONDS)
+        peer = await world.serve(directory, peer.endpoint)
+        for attempt in call, await make_call(world, caller, peer.endpoint):
+            with pytest.raises(CALL_ERRORS):
+                await attempt()
+        assert not peer.requests
+
+
 async def test_server_whose_certificate_can_issue_others_is_not_called(world: World) -> None:
     peer = await world.serve(world.issue(is_ca=True))
     assert "rejected" in await ping(world.make_channels(world.make_tls()), peer.endpoint)
@@ -275,7 +114,7 @@ async def test_server_with_the_certificate_of_another_host_is_not_called(world: 
 
 
 async def test_connection_failures_are_explained(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    channels, other = world.make_channels(world.make_tls()), World(world.directory.with_name("other"), world.stack)
+    channels, other = world.make_channels(world.make_tls()), world.make_other()
     distrustful = world.issue()
     (distrustful / "ca.crt").write_bytes((other.directory / "ca.crt").read_bytes())
     for directory, keyword in (
@@ -291,6 +130,7 @@ async def test_connection_failures_are_explained(world: World, caplog: pytest.Lo
         assert "DEADLINE_EXCEEDED" in await ping(channels, f"127.0.0.1:{silent.getsockname()[1]}", seconds=0.05)
 
 
+@EVERY_WORLD
 async def test_closed_port_is_reported_as_connection_refused_with_tls(world: World) -> None:
     (gossip, _), peer = await world.start_gossip(world.make_tls()), await world.serve(world.issue())
     await gossip.send(peer.endpoint, PUSH, DEADLINE_SECONDS)
@@ -304,6 +144,7 @@ async def test_closed_port_is_reported_as_connection_refused_with_tls(world: Wor
 @pytest.mark.slow
 @pytest.mark.parametrize("caller", ["client", "async client"])
 @pytest.mark.parametrize("count", [2, 7])
+@EVERY_WORLD
 async def test_client_reaches_servers_behind_a_load_balancer(world: World, caller: str, count: int) -> None:
     peers = [await world.serve(world.issue()) for _ in range(count)]
     backends = itertools.cycle(peers)
@@ -336,53 +177,13 @@ async def test_host_name_is_served_by_its_first_acceptable_address(
 
 
 @pytest.mark.slow
+@EVERY_WORLD
 async def test_server_is_verified_at_an_ipv6_address(world: World) -> None:
     try:
         peer = await world.serve(world.issue(hosts=["::1"]), "[::1]:0")
     except RuntimeError:
         pytest.skip("this machine has no IPv6 loopback address")
     assert await ping(world.make_channels(world.make_tls()), peer.endpoint) == "OK"
-
-
-@pytest.mark.parametrize("uri", [NODE_URI, "spiffe://shop/client/a"])
-async def test_rejected_server_is_not_called_in_plaintext_while_tls_is_optional(world: World, uri: str) -> None:
-    tls = world.make_tls(optional=True)
-    tls.revoke([NODE_URI])
-    channels, peer = world.make_channels(tls), await world.serve(None)
-    assert await ping(channels, peer.endpoint) == "OK"
-    for directory, keyword in (world.issue(uri), "rejected"), (None, "plaintext"):
-        await peer.server.stop(DEADLINE_SECONDS)
-        peer = await world.serve(directory, peer.endpoint)
-        assert keyword in await ping(channels, peer.endpoint)
-        assert not peer.requests
-
-
-async def test_calls_to_a_revoked_server_are_ended(world: World) -> None:
-    tls, peer, streamer = world.make_tls(), await world.serve(world.issue()), await world.serve(world.issue())
-    channels, repair = (
-        world.make_channels(tls),
-        await world.stack.enter_async_context(closing_async(GrpcPeerTransport(tls))),
-    )
-    call = asyncio.create_task(ping(channels, peer.endpoint, "/a/Hang", seconds=5))
-    stream = repair.connect(streamer.endpoint).response_stream("Fetch", repair_pb2.FetchRequest(), 5, 5)
-    await anext(stream)
-    await peer.hanging.wait()
-    await asyncio.to_thread(tls.revoke, [NODE_URI])
-    assert "revoked" in await call
-    with pytest.raises(CallError, match="revoked"):
-        await anext(stream)
-    assert "revoked" in await ping(channels, peer.endpoint)
-    assert len(peer.requests) == 1
-
-
-async def test_open_channel_is_not_used_after_a_revocation(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Channels, "enforce_revocations", lambda _self: None)  # The channel has not been closed yet.
-    tls, peer = world.make_tls(), await world.serve(world.issue())
-    channels = world.make_channels(tls)
-    assert await ping(channels, peer.endpoint) == "OK"
-    tls.revoke([NODE_URI])
-    assert "revoked" in await ping(channels, peer.endpoint)
-    assert len(peer.requests) == 1
 
 
 # -- servers check callers ---------------------------------------------------------------------------------------------
@@ -392,7 +193,7 @@ EVERY_CHECK = pytest.mark.parametrize("kind", ["server", "service"])
 
 @EVERY_CHECK
 async def test_caller_is_identified_by_its_uri_alone(world: World, kind: str) -> None:
-    peer = await world.serve_checked(kind, Tls(world.issue()))
+    peer = await world.serve_checked(kind, world.issue())
     for uri, hosts in ("spiffe://bank/node/a", []), ("spiffe://shop/client/a", []), ("", [NODE_URI]):
         assert "PERMISSION_DENIED" in await ping_as(world.issue(uri, hosts), peer.endpoint)
     assert not peer.requests
@@ -400,44 +201,54 @@ async def test_caller_is_identified_by_its_uri_alone(world: World, kind: str) ->
 
 
 @EVERY_CHECK
-async def test_calls_of_a_revoked_caller_are_ended_and_rejected(world: World, kind: str) -> None:
-    server_tls, caller = Tls(world.issue()), world.make_tls()
-    peer, channels = await world.serve_checked(kind, server_tls), world.make_channels(caller)
-    call = asyncio.create_task(ping(channels, peer.endpoint, "/a/Hang", seconds=5))
-    await peer.hanging.wait()
-    await asyncio.to_thread(server_tls.revoke, [caller.identity.key_id])
-    for outcome in await call, await ping(channels, peer.endpoint):
-        assert outcome.startswith("PERMISSION_DENIED")
-        assert "revoked" in outcome
-    assert peer.ended.is_set()
-    assert await ping(world.make_channels(world.make_tls()), peer.endpoint) == "OK"
+@EVERY_WORLD
+async def test_caller_without_our_credentials_fails_the_handshake(world: World, kind: str) -> None:
+    peer = await world.serve_checked(kind, world.issue())
+    for directory in None, world.issue_outsider():
+        assert (await ping_as(directory, peer.endpoint)).startswith("UNAVAILABLE")
+    assert not peer.requests
+    assert (await ping_as(world.issue(), peer.endpoint)).startswith("OK")
 
 
-@pytest.mark.slow
-async def test_heartbeat_stream_of_a_revoked_node_is_ended(world: World) -> None:
-    server_tls, caller = Tls(world.issue()), world.make_tls()
-    (_, endpoint), (gossip, _) = await world.start_gossip(server_tls), await world.start_gossip(caller)
-    with pytest.raises(TransportError, match="revoked"):
-        await gossip.watch(endpoint, WATCH, lambda _heartbeat: server_tls.revoke([caller.identity.uri]), 5)
+@EVERY_WORLD
+async def test_listener_requires_a_certificate_of_its_own_ca(world: World) -> None:
+    """The server has no further check here, so only the credentials of the listener can reject a caller."""
+    directory, server, peer = world.issue(), grpc.aio.server(), Peer()
+    server.add_generic_rpc_handlers([peer])
+    endpoint = await listen(server, "127.0.0.1:0", load_tls(directory))
+    await world.start(server)
+    anonymous = grpc.ssl_channel_credentials((directory / "ca.crt").read_bytes())
+    options = [("grpc.ssl_target_name_override", MEMBER_NAME)] if isinstance(world, SecretWorld) else []
+    async with grpc.aio.secure_channel(endpoint, anonymous, options) as channel:
+        method: Any = channel.unary_unary("/a/Ping")
+        assert await method(b"", timeout=DEADLINE_SECONDS).code() is grpc.StatusCode.UNAVAILABLE
+    assert (await ping_as(world.issue_outsider(), endpoint)).startswith("UNAVAILABLE")
+    assert not peer.requests
+    assert (await ping_as(world.issue(), endpoint)).startswith("OK")
 
 
 async def test_open_connection_is_useless_after_its_certificate_expires(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = await world.serve_checked("server", Tls(world.issue()))
-    async with open_channel(peer.endpoint, world.make_tls().credentials()) as channel:
+    peer = await world.serve_checked("server", world.issue())
+    async with open_raw_channel(peer.endpoint, world.make_tls()) as channel:
         method: Any = channel.unary_unary("/a/Ping")
         await method(b"", timeout=DEADLINE_SECONDS)
-        monkeypatch.setattr("peerkit.tls.peers.time", SimpleNamespace(time=lambda: time.time() + 31 * 86_400))
+        monkeypatch.setattr(
+            "peerkit.tls.certificates.time",
+            SimpleNamespace(time=lambda: time.time() + 31 * 86_400, monotonic=time.monotonic),
+        )
         assert "expired" in await method(b"", timeout=DEADLINE_SECONDS).details()
 
 
+@EVERY_WORLD
 async def test_service_rejects_a_certificate_of_a_ca_that_only_its_server_trusts(world: World) -> None:
-    other = World(world.directory.with_name("other"), world.stack)
+    other = world.make_other()
     peer = await world.serve(other.issue(), tls=world.make_tls())
     assert "trusted" in await ping_as(other.issue(), peer.endpoint)
 
 
+@EVERY_WORLD
 async def test_server_with_tls_rejects_calls_on_a_plaintext_port(world: World) -> None:
     peer = await world.serve(None, server=new_server(calls_max=10, tls=world.make_tls()))
     assert "UNAUTHENTICATED" in await ping_as(None, peer.endpoint)
@@ -447,10 +258,13 @@ async def test_server_with_tls_rejects_calls_on_a_plaintext_port(world: World) -
 
 
 @pytest.mark.parametrize("make_server", [grpc.aio.server, lambda: new_server(calls_max=10)], ids=["plain", "ours"])
+@EVERY_WORLD
 async def test_repair_service_with_tls_rejects_plaintext_on_any_server(world: World, make_server: Any) -> None:
     server = make_server()
     endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    service = RepairService({"a": MemoryRowStore()}, FixedMembership(endpoint, []), RepairConfig(tls=world.issue()))
+    service = RepairService(
+        {"a": MemoryRowStore()}, FixedMembership(endpoint, []), RepairConfig(**make_settings(world.issue()))
+    )
     world.stack.push_async_callback(service.stop)
     service.register(server)
     await world.start(server)
@@ -469,8 +283,12 @@ async def test_repair_service_does_not_start_with_a_useless_certificate(world: W
         await service.start()
 
 
+@EVERY_WORLD
 async def test_embedded_replicas_repair_over_tls(world: World) -> None:
-    configs, stores = [RepairConfig(tls=world.issue()) for _ in range(2)], [MemoryRowStore(), MemoryRowStore()]
+    configs, stores = (
+        [RepairConfig(**make_settings(world.issue())) for _ in range(2)],
+        [MemoryRowStore(), MemoryRowStore()],
+    )
     servers = [new_server(calls_max=100, tls=configs[0].credentials()), grpc.aio.server()]
     endpoints = [await listen(servers[i], "127.0.0.1:0", configs[i].credentials()) for i in range(2)]
     for i in range(2):
@@ -490,12 +308,13 @@ async def test_embedded_replicas_repair_over_tls(world: World) -> None:
     ("seed", "name"),
     [("dns:kvstore:{port}", "kvstore"), ("srv:_g._tcp.kvstore", "kvstore"), ("srv:_g._tcp.kvstore", "*.kvstore.svc")],
 )
+@EVERY_WORLD
 async def test_seed_from_dns_is_verified_by_its_name(
     world: World, monkeypatch: pytest.MonkeyPatch, seed: str, name: str
 ) -> None:
     def make_config(*seeds: str) -> GossipConfig:
         # The seed resolves to 127.0.0.1, which is not in the certificate.
-        return GossipConfig(cluster_name="shop", listen="localhost:0", seeds=seeds, interval_seconds=0.1, tls=secret)
+        return GossipConfig(cluster_name="shop", listen="localhost:0", seeds=seeds, interval_seconds=0.1, **settings)
 
     async def resolve(_resolver: object, _name: object, kind: str, **_options: object) -> Any:
         records = {"A": ["127.0.0.1"], "AAAA": [], "SRV": [f"0 0 {port} pod-0.kvstore.svc."]}[kind]
@@ -505,7 +324,7 @@ async def test_seed_from_dns_is_verified_by_its_name(
         qname = "kvstore."
 
     monkeypatch.setattr("gossiper.seeds_dns.Resolver", type("Resolver", (), {"resolve": resolve}))
-    secret = world.issue(hosts=["localhost", name])
+    settings = make_settings(world.issue(hosts=["localhost", name]))
     async with AsyncGossiper(make_config()) as first:
         port = first.endpoint.rpartition(":")[2]
         async with asyncio.timeout(DEADLINE_SECONDS), AsyncGossiper(make_config(seed.format(port=port))) as second:

@@ -56,7 +56,7 @@ def act_as_other_user() -> Iterator[None]:
 async def assert_rejected(capsys: pytest.CaptureFixture[str], keyword: str) -> None:
     (await run_nodetool(capsys, "--timeout", "1", "status", port=PORT)).assert_error(1, "trust", keyword)
     with pytest.raises(ListenError, match=keyword):
-        await listen(new_server(calls_max=1), str(PORT))
+        await listen(new_server(calls_max=1), str(PORT), None)
 
 
 @pytest.mark.slow

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from certificates import Authority
+from certificates import Authority, open_raw_channel
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
 from gossiper.core.messages import Heartbeat, Reply, Request, Sender, WatchRequest
@@ -19,9 +18,9 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
-from peerkit.rpc.channels import open_channel
-from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.credentials import Tls
+from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options, open_channel
+from peerkit.tls.ca import create_ca
+from peerkit.tls.certificates import CertificateTls
 
 DEADLINE_SECONDS = 30.0
 
@@ -70,9 +69,15 @@ def make_credentials(directory: Path, trusted: Path | None = None) -> grpc.Chann
     )
 
 
+def connect(target: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+    if credentials is None:
+        return open_channel(target)
+    return grpc.aio.secure_channel(target, credentials, merge_options(CHANNEL_OPTIONS))
+
+
 async def send_echo(target: str, certificate: grpc.ChannelCredentials | None, sender: str, generation: int) -> str:
     """Send an ECHO that claims to be from ``sender``, and return "answered" or the gRPC error."""
-    async with open_channel(target, certificate) as channel:
+    async with connect(target, certificate) as channel:
         echo: Any = channel.unary_unary("/gossiper.v1.GossipService/Echo")
         request = gossip_pb2.EchoRequest(
             sender=gossip_pb2.Sender(cluster_name="shop", protocol_version=2, endpoint=sender, generation=generation)
@@ -98,7 +103,7 @@ async def test_missing_certificate_and_wrong_role_are_rejected(
         # These credentials fail the TLS handshake.
         for bad_credentials in (
             None,
-            grpc.ssl_channel_credentials(),
+            grpc.ssl_channel_credentials((authority.directory / "ca.crt").read_bytes()),
             foreign,
             make_credentials(authority.issue("old", days=-0.01)),
         ):
@@ -107,7 +112,7 @@ async def test_missing_certificate_and_wrong_role_are_rejected(
         outcome = await send_echo(a.endpoint, make_credentials(authority.issue("web", "client")), *claimed_sender)
         assert outcome.startswith("PERMISSION_DENIED")
         assert "/client/web" in outcome
-        assert "/client/web" in caplog.text
+        await wait_until(lambda: "/client/web" in caplog.text)
 
 
 async def test_heartbeat_stream_requires_a_node_certificate(authority: Authority) -> None:
@@ -117,12 +122,12 @@ async def test_heartbeat_stream_requires_a_node_certificate(authority: Authority
         requests.append(request)
         return Heartbeat(request.sender, 1)
 
-    server = GrpcTransport("127.0.0.1:0", metrics=GossipMetrics(), tls=Tls(authority.issue("a")))
+    server = GrpcTransport("127.0.0.1:0", metrics=GossipMetrics(), tls=CertificateTls(authority.issue("a")))
     endpoint = await server.start(handler)
     data = codec.encode(WatchRequest(Sender("shop", 2, "127.0.0.1:9", 1), 1, 1))
 
     async def read_first_heartbeat(tls: Path | None) -> str:
-        async with open_channel(endpoint, None if tls is None else make_credentials(tls)) as channel:
+        async with connect(endpoint, None if tls is None else make_credentials(tls)) as channel:
             watch: Any = channel.unary_stream("/gossiper.v1.GossipService/Watch")
             try:
                 await watch(data, timeout=DEADLINE_SECONDS).read()
@@ -139,6 +144,7 @@ async def test_heartbeat_stream_requires_a_node_certificate(authority: Authority
     assert len(requests) == 1
 
 
+@pytest.mark.slow
 async def test_certificate_problems_are_reported_at_startup(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -157,7 +163,7 @@ async def test_certificate_problems_are_reported_at_startup(
         (authority.issue("a"), "rejected"),
         (None, "plaintext"),
     ):
-        async with AsyncGossiper(make_config(other)) as a:
+        async with AsyncGossiper(make_config(other, plaintext=other is None)) as a:
             with pytest.raises(JoinError, match=keyword):
                 await AsyncGossiper(make_config(foreign, a, shadow_timeout_seconds=1.0)).start()
             assert any(a.endpoint in line and keyword in line for line in caplog.messages)
@@ -172,7 +178,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
             state = gossip_pb2.EndpointState(
                 endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat=1, states_version=0
             )
-            async with open_channel(a.endpoint) as channel:
+            async with open_raw_channel(a.endpoint, a.config.credentials()) as channel:
                 push: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
                 ack2 = gossip_pb2.GossipDigestAck2(sender=sender, states=[state])
                 await push(ack2.SerializeToString(), timeout=DEADLINE_SECONDS)
@@ -196,41 +202,12 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority)
         trusted.write_bytes(ca_bundle.partition(pem_footer)[0] + pem_footer)
         for tls in a_tls, b_tls:
             shutil.copy(trusted, tls)
+        a_credentials, b_credentials = a.config.credentials(), b.config.credentials()
+        assert a_credentials is not None
+        assert b_credentials is not None
+        await wait_until(
+            lambda: a_credentials.material.ca_bundle == b_credentials.material.ca_bundle == trusted.read_bytes()
+        )
         async with AsyncGossiper(make_config(authority.issue("c"), a)) as c:  # This node trusts only the new CA.
             await wait_until(lambda: count_alive(a) == count_alive(b) == count_alive(c) == 3)
             assert (await send_echo(a.endpoint, old, b.endpoint, b.generation)).startswith("UNAVAILABLE")
-
-
-@pytest.mark.slow
-async def test_running_cluster_enables_tls_with_rolling_restarts(authority: Authority, tmp_path: Path) -> None:
-    """Each node is restarted twice, and the nodes can reach each other at every step."""
-
-    def make_member(name: str, tls: bool, optional: bool, *seeds: str, listen: str = "127.0.0.1:0") -> AsyncGossiper:
-        settings = make_config(
-            authority.directory / name if tls else None, tls_optional=optional, data_dir=tmp_path / name
-        )
-        return AsyncGossiper(replace(settings, listen=listen, seeds=seeds))
-
-    a = make_member("a", False, False)
-    await a.start()
-    b = make_member("b", False, False, a.endpoint)
-    await b.start()
-    members = {"a": a, "b": b}
-    endpoints = {name: member.endpoint for name, member in members.items()}
-    try:
-        for optional in True, False:
-            for name, other in ("a", "b"), ("b", "a"):
-                await wait_until(lambda: count_alive(members["a"]) == count_alive(members["b"]) == 2)
-                host_id = members[name].host_id
-                issue_certificate(
-                    authority.directory, authority.directory / name, "node", name=host_id, hosts=["127.0.0.1"]
-                )
-                await members[name].stop()
-                members[name] = make_member(name, True, optional, endpoints[other], listen=endpoints[name])
-                await members[name].start()
-                assert members[name].host_id == host_id
-        await wait_until(lambda: count_alive(members["a"]) == count_alive(members["b"]) == 2)
-        assert (await send_echo(endpoints["a"], None, endpoints["b"], 1)).startswith("UNAVAILABLE")
-    finally:
-        for member in members.values():
-            await member.stop()

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 import pytest
+from certificates import open_raw_channel
 
 from gossiper import limits
 from gossiper.core.messages import (
@@ -51,8 +52,9 @@ from gossiper.transport.memory import MemoryTransport
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
 from peerkit.rpc.admission import READS_MAX
-from peerkit.rpc.channels import new_server, open_channel
+from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
+from peerkit.tls.credentials import Tls, load_user_tls
 
 TIMEOUT_SECONDS = 5.0
 EXCHANGE = "/gossiper.v1.GossipService/Exchange"
@@ -145,7 +147,8 @@ class Harness(Protocol):
 
 
 class GrpcHarness:
-    def __init__(self) -> None:
+    def __init__(self, tls: Tls | None) -> None:
+        self.tls = tls
         self._cleanups: list[Callable[[], Awaitable[None]]] = []
         self._hanging_calls = 0
 
@@ -156,7 +159,7 @@ class GrpcHarness:
         self, handler: Handler = reply_to, listen: str = "127.0.0.1:0", **options: Any
     ) -> tuple[GrpcTransport, str, GossipMetrics]:
         metrics = GossipMetrics()
-        transport = GrpcTransport(listen, metrics=metrics, **options)
+        transport = GrpcTransport(listen, metrics=metrics, tls=self.tls, **options)
         self._cleanups.append(lambda: transport.stop(0))
         return transport, await transport.start(handler), metrics
 
@@ -170,12 +173,12 @@ class GrpcHarness:
         return await self.start_fake_peer(dict.fromkeys(("Exchange", "Deliver", "Echo", "Watch"), method))
 
     async def start_fake_peer(self, methods: dict[str, Any]) -> str:
-        server = new_server(calls_max=100)
+        server = new_server(calls_max=100, tls=self.tls)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("gossiper.v1.GossipService", methods),))
-        port = server.add_insecure_port("127.0.0.1:0")
+        endpoint = await listen(server, "127.0.0.1:0", self.tls)
         await server.start()
         self._cleanups.append(lambda: server.stop(None))
-        return f"127.0.0.1:{port}"
+        return endpoint
 
     async def close(self) -> None:
         for cleanup in reversed(self._cleanups):
@@ -218,9 +221,10 @@ async def wait_for_other_tasks() -> bool:
     return not get_other_tasks()
 
 
-@pytest.fixture(params=[GrpcHarness, MemoryHarness], ids=["grpc", "memory"])
+@pytest.fixture(params=["secret", pytest.param("plaintext", marks=pytest.mark.slow), "memory"])
 async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
-    instance = request.param()
+    tls = load_user_tls() if request.param == "secret" else None
+    instance: Any = MemoryHarness() if request.param == "memory" else GrpcHarness(tls)
     yield instance
     await instance.close()
     assert await wait_for_other_tasks()
@@ -228,7 +232,7 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
 
 @pytest.fixture
 async def grpc_harness() -> AsyncIterator[GrpcHarness]:
-    instance = GrpcHarness()
+    instance = GrpcHarness(load_user_tls())
     yield instance
     await instance.close()
 
@@ -517,7 +521,7 @@ async def test_cancelled_watcher_frees_its_slot(harness: Harness, monkeypatch: p
 async def raw_channel(
     grpc_harness: GrpcHarness,
 ) -> AsyncIterator[tuple[grpc.aio.Channel, GossipMetrics, list[Request]]]:
-    """Start a gRPC transport, and yield a plain channel to it, its metrics, and a list of the requests it handles."""
+    """Start a gRPC transport, and yield a raw channel to it, its metrics, and a list of the requests it handles."""
     requests: list[Request] = []
 
     def handler(request: Request) -> Reply:
@@ -525,7 +529,7 @@ async def raw_channel(
         return reply_to(request)
 
     _, server, metrics = await grpc_harness.start(handler)
-    channel = open_channel(server, max_send_message_length=-1)
+    channel = open_raw_channel(server, grpc_harness.tls, max_send_message_length=-1)
     yield channel, metrics, requests
     await channel.close()
 
@@ -571,6 +575,7 @@ async def test_rejected_message_is_freed_immediately(raw_channel: RawChannel) ->
         gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
 async def test_oversized_message_rejected_by_grpc_is_counted(
     raw_channel: RawChannel, compression: grpc.Compression
@@ -647,7 +652,7 @@ async def test_rejection_reason_maps_to_a_grpc_status(
         raise PeerProtocolError(reason, "because ünicode\n" * 1000)
 
     _, server, _ = await grpc_harness.start(handler)
-    async with grpc.aio.insecure_channel(server) as channel:
+    async with open_raw_channel(server, grpc_harness.tls) as channel:
         actual_status, details = await call_and_get_error(channel, codec.encode(SYN))
     assert actual_status is status
     assert details.startswith(f"{reason}: because ünicode\n")
@@ -716,7 +721,7 @@ async def test_application_services_share_the_listener(grpc_harness: GrpcHarness
 
     client, _, _ = await grpc_harness.start()
     _, server, _ = await grpc_harness.start(services=[register])
-    async with grpc.aio.insecure_channel(server) as channel:
+    async with open_raw_channel(server, grpc_harness.tls) as channel:
         call: Any = channel.unary_unary("/application.Service/Shout")
         assert await call(b"hello", timeout=TIMEOUT_SECONDS) == b"HELLO"
     assert await client.send(server, SYN, TIMEOUT_SECONDS) == ACK
@@ -724,12 +729,12 @@ async def test_application_services_share_the_listener(grpc_harness: GrpcHarness
 
 async def test_server_without_the_gossip_service_rejects_the_call(grpc_harness: GrpcHarness) -> None:
     client, _, _ = await grpc_harness.start()
-    server = new_server(calls_max=100)
-    port = server.add_insecure_port("127.0.0.1:0")
+    server = new_server(calls_max=100, tls=grpc_harness.tls)
+    endpoint = await listen(server, "127.0.0.1:0", grpc_harness.tls)
     await server.start()
     try:
         with pytest.raises(TransportError) as caught:
-            await client.send(f"127.0.0.1:{port}", SYN, TIMEOUT_SECONDS)
+            await client.send(endpoint, SYN, TIMEOUT_SECONDS)
         assert (caught.value.reason, caught.value.retriable) == ("refused", False)
     finally:
         await server.stop(None)
@@ -802,7 +807,7 @@ async def test_stopping_server_is_unavailable_but_finishes_in_flight_calls(grpc_
     client, _, _ = await grpc_harness.start()
     transport, server, _ = await grpc_harness.start(services=[register])
     assert await client.send(server, ECHO, TIMEOUT_SECONDS) == ECHO_REPLY
-    async with grpc.aio.insecure_channel(server) as channel:
+    async with open_raw_channel(server, grpc_harness.tls) as channel:
         call: Any = channel.unary_unary("/application.Service/Slow")
         in_flight = asyncio.ensure_future(call(b"x", timeout=60))
         await entered.wait()
