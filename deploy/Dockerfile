@@ -1,6 +1,6 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t gossiper .
 FROM python:3.13-slim
-RUN --mount=type=bind,target=/source pip install --no-cache-dir "/source[probes,tls]" \
+RUN --mount=type=bind,target=/source pip install --no-cache-dir "/source[probes]" \
     && useradd --uid 1000 kvstore \
     && install --directory --owner kvstore /data
 USER 1000

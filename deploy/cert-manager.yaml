@@ -34,7 +34,7 @@ metadata:
 spec:
   secretName: kvstore-node
   issuerRef: {name: kvstore}
-  uris: [spiffe://kvstore/node/kvstore]  # Never change it, because the host ids of the pods are bound to it.
+  uris: [spiffe://kvstore/node/kvstore]
   dnsNames:  # kustomization.yaml replaces "default" with its namespace.
     - "*.kvstore.default.svc"  # The pods. A wildcard needs at least two labels after it, so *.kvstore is invalid.
     - kvstore.default.svc  # The service, for clients in other namespaces.
@@ -53,19 +53,6 @@ spec:
   secretName: kvstore-client
   issuerRef: {name: kvstore}
   uris: [spiffe://kvstore/client/application]
-  usages: [digital signature, client auth]
-  duration: 2160h
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
----
-# This certificate can administer nodes over the network, so no pod mounts it.
-apiVersion: cert-manager.io/v1
-kind: Certificate
-metadata:
-  name: kvstore-operator
-spec:
-  secretName: kvstore-operator
-  issuerRef: {name: kvstore}
-  uris: [spiffe://kvstore/operator/admin]
   usages: [digital signature, client auth]
   duration: 2160h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

@@ -1,7 +1,10 @@
-# Runs three nodes on one machine. From the repository root: docker compose -f deploy/compose.yaml up
+# Runs three nodes on one machine. Create the secret as in docs/docker.md, and then run this in the repository root:
+# docker compose -f deploy/compose.yaml up
 x-node: &node
   image: gossiper
   build: {context: .., dockerfile: deploy/Dockerfile}
+  secrets: [cluster]
+  environment: {GOSSIPER_SECRET_FILE: /run/secrets/cluster}  # Commands that you run with `exec` use it too.
   restart: on-failure
   stop_grace_period: 30s  # Time for the node to finish its requests and announce its shutdown.
   healthcheck: {test: [CMD, nodetool, info], interval: 10s, start_period: 60s}
@@ -25,3 +28,6 @@ services:
     volumes: [three:/data]
 
 volumes: {one: {}, two: {}, three: {}}
+
+secrets:
+  cluster: {file: private/secret}

@@ -1,5 +1,5 @@
 # Runs three nodes from the image that deploy/Dockerfile builds: kubectl apply -f deploy/kubernetes.yaml
-# That uses plaintext. For TLS, see kustomization.yaml.
+# First create the Secret kvstore-secret, as in docs/kubernetes.md. For cert-manager instead, see kustomization.yaml.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,6 +66,8 @@ spec:
             - --replication-factor=3
             - --log-format=json
           env:
+            - name: GOSSIPER_SECRET_FILE  # Commands that you run with `kubectl exec` use it too.
+              value: /credentials/secret
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
@@ -90,6 +92,10 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: credentials, mountPath: /credentials, readOnly: true}
+      volumes:
+        - name: credentials
+          secret: {secretName: kvstore-secret, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

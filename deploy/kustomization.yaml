@@ -1,21 +1,29 @@
-# Runs kubernetes.yaml with TLS and certificates from cert-manager: kubectl apply -k deploy
+# Runs kubernetes.yaml with certificates from cert-manager instead of a secret: kubectl apply -k deploy
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: default
 resources: [kubernetes.yaml, cert-manager.yaml]
 patches:
   - target: {kind: StatefulSet, name: kvstore}
-    # The whole Secret is mounted, because Kubernetes does not update files that are mounted with subPath.
+    # A projected volume puts the deny list beside ca.crt. Kubernetes would not update a file mounted with subPath.
     patch: |
+      - op: test
+        path: /spec/template/spec/containers/0/env/0/name
+        value: GOSSIPER_SECRET_FILE
+      - op: remove
+        path: /spec/template/spec/containers/0/env/0
       - op: add
         path: /spec/template/spec/containers/0/args/-
-        value: --tls=/tls
-      - op: add
-        path: /spec/template/spec/containers/0/volumeMounts/-
-        value: {name: tls, mountPath: /tls, readOnly: true}
-      - op: add
-        path: /spec/template/spec/volumes
-        value: [{name: tls, secret: {secretName: kvstore-node, defaultMode: 0440}}]
+        value: --tls=/credentials
+      - op: replace
+        path: /spec/template/spec/volumes/0
+        value:
+          name: credentials
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: kvstore-node}
+              - configMap: {name: kvstore-deny, optional: true}
 replacements:  # Writes the namespace into the host names of the node certificate.
   - source: {kind: Service, name: kvstore, fieldPath: metadata.namespace}
     targets:

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from gossiper.seeds import parse_entries
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import KvStoreConfig, cli
 from gossiper_tools.nodetool.main import main as nodetool
+from peerkit.tls.secret import generate_secret
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +34,24 @@ MANIFESTS: dict[str, Any] = {
 }
 POD = MANIFESTS["StatefulSet"]["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
-SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
+SERVICES: dict[str, Any] = COMPOSE["services"]
+
+
+@pytest.fixture
+def secret_file(tmp_path: Path) -> Path:
+    (tmp_path / "secret").write_text(generate_secret() + "\n")
+    return tmp_path / "secret"
+
+
+def assert_uses_secret(config: GossipConfig | KvStoreConfig, secret_file: Path) -> None:
+    actual, expected = (
+        config.credentials(),
+        KvStoreConfig(data_dir=secret_file.parent, secret_file=secret_file).credentials(),
+    )
+    assert actual is not None
+    assert expected is not None
+    assert actual.material == expected.material
 
 
 def parse_serve_command(argv: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:
@@ -53,6 +72,23 @@ def test_nodes_in_docker_find_each_other(monkeypatch: pytest.MonkeyPatch) -> Non
         assert {seed.partition(":")[0] for seed in config.seeds} < set(SERVICES)
         assert service["volumes"] == [f"{name}:{config.data_dir}"]
         assert f"VOLUME {config.data_dir}\n" in image
+
+
+def test_nodes_in_docker_use_a_mounted_secret(monkeypatch: pytest.MonkeyPatch, secret_file: Path) -> None:
+    ((secret_name, source),) = COMPOSE["secrets"].items()
+    assert f"gossiper secret > deploy/{source['file']}\n" in read_page("docker.md")
+    assert f"/deploy/{Path(source['file']).parent}/" in (ROOT / ".gitignore").read_text().splitlines()
+    for service in SERVICES.values():
+        assert service["secrets"] == [secret_name]
+        for name, value in service["environment"].items():
+            monkeypatch.setenv(name, value.replace(f"/run/secrets/{secret_name}", str(secret_file)))
+        assert_uses_secret(parse_serve_command(shlex.split(service["command"]), monkeypatch), secret_file)
+
+
+def test_image_installs_extras_that_exist() -> None:
+    (extras,) = re.findall(r"/source\[(.*)\]", (DEPLOY / "Dockerfile").read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert set(extras.split(",")) <= set(project["optional-dependencies"])
 
 
 def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,12 +117,18 @@ def test_kubernetes_manifests_are_valid(kind: str) -> None:
     assert labels == MANIFESTS["StatefulSet"]["spec"]["template"]["metadata"]["labels"]
 
 
-def test_systemd_unit_and_node_settings_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_unit_and_node_settings_are_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secret_file: Path
+) -> None:
     unit = (DEPLOY / "kvstore.service").read_text()
     (settings,) = find_code_blocks("systemd.md", "toml")
     (tmp_path / "node.toml").write_text(settings)
+    ((credential, source),) = re.findall(r"(?m)^LoadCredential=(\w+):(.*)", unit)
+    assert f"/dev/stdin {source}\n" in read_page("systemd.md")
+    paths = {"/etc/kvstore.toml": tmp_path / "node.toml", f"${{CREDENTIALS_DIRECTORY}}/{credential}": secret_file}
     program, *argv = re.findall(r"(?m)^ExecStart=(.*)", unit)[0].split()
-    config = parse_serve_command(["kvstore", *argv[:-1], str(tmp_path / "node.toml")], monkeypatch)
+    config = parse_serve_command(["kvstore", *(str(paths.get(word, word)) for word in argv)], monkeypatch)
+    assert_uses_secret(config, secret_file)
     assert str(config.data_dir) == "/var/lib/" + re.findall(r"(?m)^StateDirectory=(.*)", unit)[0]
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
@@ -97,7 +139,9 @@ def test_systemd_unit_and_node_settings_are_valid(tmp_path: Path, monkeypatch: p
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_container_examples_for_embedding_applications_are_consistent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_examples_for_embedding_applications_are_consistent(
+    monkeypatch: pytest.MonkeyPatch, secret_file: Path
+) -> None:
     (container,) = map(yaml.safe_load, find_code_blocks("kubernetes.md", "yaml"))
     (image,) = find_code_blocks("docker.md", "dockerfile")
     command = json.loads(re.findall(r"(?m)^CMD (.*)", image)[0])
@@ -105,12 +149,17 @@ def test_container_examples_for_embedding_applications_are_consistent(monkeypatc
     assert ports["http"] == int(command[command.index("--port") + 1])
     kubernetes_variables = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
     docker_variables = dict(re.findall(r"-e (\w+)=(\S+)", read_page("docker.md").replace("$name", "shop-1.shop")))
-    for variables in (docker_variables, kubernetes_variables):
+    (docker_path,) = re.findall(r"--mount .*target=([^,]+)", read_page("docker.md"))
+    (mount,) = container["volumeMounts"]
+    assert mount in CONTAINER["volumeMounts"]
+    for variables, path in (docker_variables, docker_path), (kubernetes_variables, f"{mount['mountPath']}/secret"):
+        assert variables["GOSSIPER_SECRET_FILE"] == path
         for name, value in variables.items():
-            monkeypatch.setenv(name, value.replace("$(POD_NAME)", "shop-1"))
+            monkeypatch.setenv(name, value.replace("$(POD_NAME)", "shop-1").replace(path, str(secret_file)))
         config = GossipConfig.from_env(cluster_name="shop", listen="127.0.0.1:0")
         assert (config.listen, config.advertise) == (f"0.0.0.0:{ports['gossip']}", f"shop-1.shop:{ports['gossip']}")
         assert list(parse_entries(config.seeds))
+        assert_uses_secret(config, secret_file)
     module, _, name = command[1].partition(":")
     assert f"examples/{module}.py" in image
     monkeypatch.syspath_prepend(ROOT / "examples")
@@ -119,15 +168,14 @@ def test_container_examples_for_embedding_applications_are_consistent(monkeypatc
 
 
 @pytest.mark.parametrize("name", ["docker.md", "kubernetes.md", "systemd.md"])
-def test_shell_blocks_are_valid(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shell_blocks_are_valid(name: str) -> None:
     """Docker, Kubernetes and systemd are not available here, so check the syntax, the files and our own commands."""
     script = "".join(find_code_blocks(name, "sh"))
     subprocess.run(["sh", "-n"], input=script, text=True, check=True)
-    assert [path for path in re.findall(r"deploy/\S+", script) if not (ROOT / path).exists()] == []
+    assert [path for path in re.findall(r"deploy/(?!private)\S+", script) if not (ROOT / path).exists()] == []
     assert set(re.findall(r"compose.yaml exec (\w+)", script)) <= set(SERVICES)
-    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain|removenode)\b[^;\n]*)", script)
+    commands = re.findall(r"(?m)[ /](kvstore|nodetool) ((?:put|get|status|drain)\b[^;\n]*)", script)
     assert commands
-    monkeypatch.chdir(tmp_path)
     for program, arguments in commands:
         main = cli.main if program == "kvstore" else nodetool
         assert main([*shlex.split(arguments), "--help"]) == 0, arguments

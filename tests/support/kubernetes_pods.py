@@ -1,4 +1,4 @@
-"""Runs the pods of ``deploy/kustomization.yaml`` as processes, and checks that they work with TLS.
+"""Runs the pods of ``deploy/`` as processes, and checks them: ``kubernetes_pods.py SCENARIO DIRECTORY``.
 
 Run it as a program in new network and mount namespaces, because it replaces the name server and uses the real ports.
 The arguments, names, probes and certificates all come from the manifests. Only the wildcard listen address is replaced,
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from foreign_certificates import KeyPair, issue, make_key_usage, mount_secret
 
-from gossiper_tools.kvstore import KeyValueClient
+from gossiper_tools.kvstore import KeyValueClient, KvStoreError
+from peerkit.tls.secret import generate_secret
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 KUSTOMIZATION = yaml.safe_load((DEPLOY / "kustomization.yaml").read_text())
@@ -40,28 +41,33 @@ EXTENDED_USAGES = {"server auth": ExtendedKeyUsageOID.SERVER_AUTH, "client auth"
 DEADLINE_SECONDS = 40
 
 
-def build_manifests() -> dict[tuple[str, str], Any]:
-    """Return the patched manifests by kind and name."""
+def build_manifests(patches: Sequence[Any]) -> dict[tuple[str, str], Any]:
+    """Return the manifests by kind and name, after applying the JSON ``patches`` of a kustomization."""
     manifests = {
         (manifest["kind"], manifest["metadata"]["name"]): manifest
         for name in KUSTOMIZATION["resources"]
         for manifest in yaml.safe_load_all((DEPLOY / name).read_text())
     }
-    for patch in KUSTOMIZATION["patches"]:
+    for patch in patches:
         for operation in yaml.safe_load(patch["patch"]):
-            assert operation["op"] == "add"
             *parents, key = operation["path"].split("/")[1:]
             target = manifests[patch["target"]["kind"], patch["target"]["name"]]
             for part in parents:
                 target = target[int(part) if part.isdigit() else part]
-            if key == "-":
-                target.append(operation["value"])
-            else:
-                target[key] = operation["value"]
+            key = int(key) if key.isdigit() else key
+            match operation["op"]:
+                case "add" if key == "-":
+                    target.append(operation["value"])
+                case "replace":
+                    target[key] = operation["value"]
+                case "remove":
+                    del target[key]
+                case name:
+                    assert (name, target[key]) == ("test", operation["value"])
     return manifests
 
 
-MANIFESTS = build_manifests()
+MANIFESTS = build_manifests(KUSTOMIZATION["patches"])
 CERTIFICATES = {item["spec"]["secretName"]: item["spec"] for key, item in MANIFESTS.items() if key[0] == "Certificate"}
 
 
@@ -90,6 +96,13 @@ def issue_secret(name: str, authorities: dict[str, KeyPair], directory: Path) ->
     return pair
 
 
+def get_secret_name(volume: Any) -> str:
+    """Return the name of the Secret in a plain or a projected volume."""
+    return str(
+        volume["secret"]["secretName"] if "secret" in volume else volume["projected"]["sources"][0]["secret"]["name"]
+    )
+
+
 class Pod:
     """One pod of the StatefulSet, with its own address, volumes and directory for temporary files."""
 
@@ -100,15 +113,23 @@ class Pod:
         spec = stateful_set["spec"]["template"]["spec"]
         (self.container,) = spec["containers"]
         self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
-        self.environment = {**os.environ, "TMPDIR": str(self.directory)}
         fields = {"metadata.name": self.name, "metadata.namespace": NAMESPACE}
-        variables = {item["name"]: fields[item["valueFrom"]["fieldRef"]["fieldPath"]] for item in self.container["env"]}
-        secrets = {volume["name"]: directory / volume["secret"]["secretName"] for volume in spec["volumes"]}
+        volumes = {volume["name"]: directory / get_secret_name(volume) for volume in spec["volumes"]}
+
+        def map_paths(text: str) -> str:
+            for mount in self.container["volumeMounts"]:
+                source = volumes.get(mount["name"], self.directory / mount["name"])
+                text = re.sub(rf"(?m)(^|=){mount['mountPath']}(?=/|$)", rf"\g<1>{source}", text)
+            return text
+
+        variables = {
+            item["name"]: map_paths(item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]])
+            for item in self.container["env"]
+        }
+        # Pods share no private secret of their user.
+        self.environment = os.environ | variables | dict.fromkeys(("TMPDIR", "XDG_STATE_HOME"), str(self.directory))
         text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], "\n".join(self.container["args"]))
-        for mount in self.container["volumeMounts"]:
-            source = secrets.get(mount["name"], self.directory / mount["name"])
-            text = re.sub(rf"(?m)={mount['mountPath']}$", f"={source}", text)
-        self.arguments = text.replace("0.0.0.0", self.address).splitlines()
+        self.arguments = map_paths(text).replace("0.0.0.0", self.address).splitlines()
 
     def start(self, stack: ExitStack) -> subprocess.Popen[bytes]:
         program, *arguments = self.arguments
@@ -126,10 +147,22 @@ class Pod:
             except OSError:
                 return False
 
+    def run(self, program: str, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run a command as ``kubectl exec`` does."""
+        command = [str(Path(sys.executable).with_name(program)), *arguments]
+        return subprocess.run(
+            command,
+            env=self.environment | variables,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=DEADLINE_SECONDS,
+            check=False,
+        )
+
     def run_nodetool(self, *arguments: str) -> str:
-        """Run nodetool as ``kubectl exec`` does."""
-        command = [str(Path(sys.executable).with_name("nodetool")), *arguments]
-        return subprocess.check_output(command, env=self.environment, text=True, timeout=DEADLINE_SECONDS)
+        result = self.run("nodetool", *arguments)
+        result.check_returncode()
+        return result.stdout
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -173,49 +206,100 @@ def fetch_certificate(pod: Pod, client_directory: Path) -> bytes | None:
         return tls_socket.getpeercert(binary_form=True)
 
 
-def main(directory: Path) -> None:
-    assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en", "wl"))] == [], "not isolated"
+def start_pods(stateful_set: Any, directory: Path, stack: ExitStack) -> tuple[list[Pod], list[subprocess.Popen[bytes]]]:
+    """Start the name server and the pods, and wait until they have formed a cluster."""
+    pods = [Pod(stateful_set, index, directory) for index in range(stateful_set["spec"]["replicas"])]
+    domain = f"{stateful_set['spec']['serviceName']}.{NAMESPACE}.svc.cluster.local."
+    addresses = {f"{pod.name}.{domain}": [pod.address] for pod in pods}
+    start_name_server({**addresses, domain: [pod.address for pod in pods]}, directory)
+    processes = [pod.start(stack) for pod in pods]
+    wait_until(lambda: all(pod.passes_probe(name) for pod in pods for name in ("startup", "liveness", "readiness")))
+    wait_until(lambda: pods[0].run_nodetool("status").count("\nUN ") == len(pods))
+    return pods, processes
+
+
+def can_write(address: str, **credentials: Any) -> bool:
+    with KeyValueClient(address, **credentials) as client:
+        try:
+            client.put(b"city", b"Paris")
+        except KvStoreError:
+            return False
+    return True
+
+
+def check_pods_with_secret(directory: Path, stack: ExitStack) -> None:
+    guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+    ((name, key),) = re.findall(r"kubectl create secret generic (\S+) --from-file=(\w+)=", guide)
+    secret_file = directory / name / key
+    secret_file.parent.mkdir()
+    secret_file.write_text(generate_secret() + "\n")
+    pods, _ = start_pods(build_manifests([])["StatefulSet", "kvstore"], directory, stack)
+
+    assert pods[0].run("kvstore", "put", "city", "Rome", KVSTORE_NODE=f"{pods[0].address}:9042").returncode == 0
+    assert "Rome" in pods[1].run("kvstore", "get", "city", KVSTORE_NODE=f"{pods[1].address}:9042").stdout
+    assert can_write("kvstore:9042", secret_file=secret_file)
+    assert not can_write("kvstore:9042", secret=generate_secret())
+    assert not can_write("kvstore:9042", plaintext=True)
+
+
+def check_pods_with_certificates(directory: Path, stack: ExitStack) -> None:
     secrets: dict[str, KeyPair] = {}
     for name in CERTIFICATES:
         secrets[name] = issue_secret(name, secrets, directory)
     stateful_set = MANIFESTS["StatefulSet", "kvstore"]
-    pods = [Pod(stateful_set, index, directory) for index in range(stateful_set["spec"]["replicas"])]
-    service = stateful_set["spec"]["serviceName"]
-    service_names = [service, f"{service}.{NAMESPACE}.svc", f"{service}.{NAMESPACE}.svc.cluster.local"]
-    addresses = {f"{pod.name}.{service_names[2]}.": [pod.address] for pod in pods}
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    start_name_server({**addresses, f"{service_names[2]}.": [pod.address for pod in pods]}, directory)
+    pods, processes = start_pods(stateful_set, directory, stack)
     client_directory = directory / "kvstore-client"
+    for name in ("kvstore", f"kvstore.{NAMESPACE}.svc", f"kvstore.{NAMESPACE}.svc.cluster.local"):
+        assert can_write(f"{name}:9042", tls=client_directory)
 
+    # cert-manager renews the shared certificate with a new key, the old one is denied, and one pod is recreated.
+    renewed = issue_secret("kvstore-node", secrets, directory)
+    wait_until(lambda: all(fetch_certificate(pod, client_directory) == renewed.der for pod in pods))
+    project_deny_list(stateful_set, directory, secrets["kvstore-node"].pem.decode())
+    processes[1].terminate()
+    assert processes[1].wait(DEADLINE_SECONDS) == 0
+    processes[1] = pods[1].start(stack)
+    wait_until(lambda: pods[1].passes_probe("readiness"))
+    wait_until(lambda: pods[1].run_nodetool("status").count("\nUN ") == len(pods))
+    with KeyValueClient(f"{pods[1].name}.kvstore.{NAMESPACE}.svc:9042", tls=client_directory) as client:
+        row = client.get(b"city")
+        assert row is not None
+        assert row.value == b"Paris"
+
+    project_deny_list(stateful_set, directory, CERTIFICATES["kvstore-client"]["uris"][0])
+    wait_until(lambda: not can_write("kvstore:9042", tls=client_directory))
+
+    # nodetool in a pod removes another pod that is gone for good.
+    (host_id,) = re.findall(r"(?m)^ID +: (\S+)", pods[2].run_nodetool("info"))
+    processes[2].terminate()
+    wait_until(lambda: "\nDN " in pods[0].run_nodetool("status"))
+    pods[0].run_nodetool("removenode", host_id)
+    wait_until(lambda: host_id not in pods[1].run_nodetool("status"))
+    assert all(pod.passes_probe("readiness") for pod in pods[:2])
+
+
+def project_deny_list(stateful_set: Any, directory: Path, text: str) -> None:
+    """Add the ConfigMap that the guide creates to the projected volume of the pods."""
+    guide = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+    ((name, key),) = re.findall(r"kubectl create configmap (\S+) --from-file=(\S+)", guide)
+    (volume,) = stateful_set["spec"]["template"]["spec"]["volumes"]
+    assert {"configMap": {"name": name, "optional": True}} in volume["projected"]["sources"]
+    mount = directory / get_secret_name(volume)
+    (mount / "..data" / "new").write_text(text)
+    (mount / "..data" / "new").replace(mount / "..data" / key)
+    if not (mount / key).is_symlink():
+        (mount / key).symlink_to(f"..data/{key}")
+
+
+SCENARIOS = {"secret": check_pods_with_secret, "cert-manager": check_pods_with_certificates}
+
+
+def main(scenario: str, directory: str) -> None:
+    assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en", "wl"))] == [], "not isolated"
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     with ExitStack() as stack:
-        processes = [pod.start(stack) for pod in pods]
-        wait_until(lambda: all(pod.passes_probe(name) for pod in pods for name in ("startup", "liveness", "readiness")))
-        wait_until(lambda: pods[0].run_nodetool("status").count("\nUN ") == len(pods))
-        for name in service_names:
-            with KeyValueClient(f"{name}:{pods[0].ports['clients']}", tls=client_directory) as client:
-                client.put(b"city", b"Paris")
-
-        # cert-manager renews the shared certificate with a new key, and then one pod is recreated.
-        renewed = issue_secret("kvstore-node", secrets, directory)
-        wait_until(lambda: all(fetch_certificate(pod, client_directory) == renewed.der for pod in pods))
-        processes[1].terminate()
-        assert processes[1].wait(DEADLINE_SECONDS) == 0
-        processes[1] = pods[1].start(stack)
-        wait_until(lambda: pods[1].passes_probe("readiness"))
-        wait_until(lambda: pods[1].run_nodetool("status").count("\nUN ") == len(pods))
-        with KeyValueClient(f"{pods[1].name}.{service_names[1]}:9042", tls=client_directory) as client:
-            row = client.get(b"city")
-            assert row is not None
-            assert row.value == b"Paris"
-
-        # The operator's certificate removes a pod that is gone for good.
-        (host_id,) = re.findall(r"(?m)^ID +: (\S+)", pods[2].run_nodetool("info"))
-        processes[2].terminate()
-        wait_until(lambda: "\nDN " in pods[0].run_nodetool("status"))
-        assert "still valid" in pods[0].run_nodetool(f"--tls={directory / 'kvstore-operator'}", "removenode", host_id)
-        wait_until(lambda: host_id not in pods[1].run_nodetool("status"))
-        assert all(pod.passes_probe("readiness") for pod in pods[:2])
+        SCENARIOS[scenario](Path(directory), stack)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(*sys.argv[1:])

@@ -1,4 +1,4 @@
-"""Checks that the cert-manager manifests in deploy/ give the pods of deploy/kubernetes.yaml a working TLS setup."""
+"""Checks that the pods of deploy/kubernetes.yaml work, with their secret and with certificates from cert-manager."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def test_patched_stateful_set_is_valid_and_mounts_only_the_node_certificate() ->
     stateful_set = MANIFESTS["StatefulSet", "kvstore"]
     kubernetes_validate.validate(stateful_set, "1.31", strict=True)
     (volume,) = stateful_set["spec"]["template"]["spec"]["volumes"]
-    assert CERTIFICATES[volume["secret"]["secretName"]]["uris"] == ["spiffe://kvstore/node/kvstore"]
+    (name,) = (source["secret"]["name"] for source in volume["projected"]["sources"] if "secret" in source)
+    assert CERTIFICATES[name]["uris"] == ["spiffe://kvstore/node/kvstore"]
 
 
 @pytest.mark.skipif(shutil.which("kustomize") is None, reason="kustomize is not installed")
@@ -39,8 +40,11 @@ def test_kustomize_builds_the_same_manifests_in_any_namespace() -> None:
     }
 
 
-def test_pods_with_one_secret_form_a_cluster_and_survive_its_renewal() -> None:
+@pytest.mark.parametrize("scenario", kubernetes_pods.SCENARIOS)
+def test_pods_run_as_the_guide_describes(scenario: str) -> None:
     if not all(map(shutil.which, ("unshare", "ip"))) or subprocess.run([*ISOLATE, "true"], check=False).returncode:
         pytest.skip("this machine cannot create network and mount namespaces")
     with tempfile.TemporaryDirectory() as directory:  # The path of a Unix socket must be short.
-        subprocess.run([*ISOLATE, sys.executable, kubernetes_pods.__file__, directory], check=True, timeout=110)
+        subprocess.run(
+            [*ISOLATE, sys.executable, kubernetes_pods.__file__, scenario, directory], check=True, timeout=110
+        )
