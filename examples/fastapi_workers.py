@@ -2,42 +2,44 @@
 
 The counters of a worker are lost when it exits. Run these commands in this directory, in two terminals:
 
-    pip install fastapi httpx uvicorn
+    pip install fastapi uvicorn
     uvicorn fastapi_workers:app --workers 4
 
     curl -X POST localhost:8000/counters/apples
 """
 
-import asyncio
-import socket
+import json
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import httpx
-import uvicorn
+import grpc.aio
 from fastapi import FastAPI, HTTPException
 
+from antientropy import Channels
 from gossiper import AsyncGossiper
 
-gossiper = AsyncGossiper("shop")
-counts: Counter[str] = Counter()
-client = httpx.AsyncClient(timeout=5)
+gossiper = AsyncGossiper("shop", metadata={"role": "counter"})
+# Workers call each other on their gossip ports, which accept only the holders of the cluster's credentials.
+channels = Channels(gossiper.config.credentials())
+counts: Counter[bytes] = Counter()
+
+
+async def count_locally(key: bytes, _context: object = None) -> bytes:
+    counts[key] += 1
+    return json.dumps({"count": counts[key], "worker": gossiper.endpoint}).encode()
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    service = grpc.method_handlers_generic_handler(
+        "shop.Counters", {"Count": grpc.unary_unary_rpc_method_handler(count_locally)}
+    )
+    gossiper.add_service(lambda server: server.add_generic_rpc_handlers([service]))
     async with gossiper:
-        # The workers share one public HTTP port, so each also opens a private port for forwarded requests.
-        with socket.create_server((gossiper.config.listen.rpartition(":")[0], 0)) as private_socket:
-            server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None))
-            server_task = asyncio.create_task(server.serve([private_socket]))
-            url = f"http://{gossiper.endpoint.rpartition(':')[0]}:{private_socket.getsockname()[1]}"
-            await gossiper.publish({"role": "counter", "http": url})
-            yield
-            server.should_exit = True
-            await server_task
+        yield
+        await channels.close()
 
 
 app = FastAPI(lifespan=lifespan)
@@ -54,14 +56,12 @@ async def count(key: str) -> Any:
     if owner is None:
         raise HTTPException(503, "the workers have not discovered each other yet")
     if owner.is_local:
-        return await count_locally(key)
+        return json.loads(await count_locally(key.encode()))
+
+    def send(channel: Any, seconds: float) -> Any:
+        return channel.unary_unary("/shop.Counters/Count")(key.encode(), timeout=seconds)
+
     try:
-        return (await client.post(f"{owner.member.get('http')}/own/{key}")).json()
-    except httpx.TransportError:
-        raise HTTPException(503, "the worker that owns this key has just exited; try again") from None
-
-
-@app.post("/own/{key}")
-async def count_locally(key: str) -> dict[str, Any]:
-    counts[key] += 1
-    return {"count": counts[key], "worker": gossiper.endpoint}
+        return json.loads(await channels.call(owner.member.endpoint, send, timeout_seconds=5))
+    except grpc.aio.AioRpcError as error:
+        raise HTTPException(503, f"the worker that owns this key did not reply: {error.code().name}") from None

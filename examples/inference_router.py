@@ -2,7 +2,7 @@
 
 Start one or more instances of inference_server.py first. Then run these commands in this directory, in two terminals:
 
-    pip install fastapi httpx uvicorn
+    pip install fastapi uvicorn
     uvicorn inference_router:app --port 8000
 
     curl -X POST localhost:8000/llama/conversation-7 -H 'content-type: application/json' -d '"Hello"'
@@ -12,19 +12,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import httpx
+import grpc.aio
 from fastapi import Body, FastAPI, HTTPException
 
+from antientropy import Channels
 from gossiper import AsyncGossiper
 
 gossiper = AsyncGossiper("llm")
-client = httpx.AsyncClient(timeout=90)
+channels = Channels(gossiper.config.credentials())
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with gossiper:
         yield
+        await channels.close()
 
 
 app = FastAPI(lifespan=lifespan)
@@ -33,12 +35,18 @@ app = FastAPI(lifespan=lifespan)
 @app.post("/{model}/{conversation}")
 async def generate(model: str, conversation: str, prompt: str = Body()) -> Any:
     """Forward a prompt. A conversation always goes to the same server, which has its earlier turns cached."""
+
+    def send(channel: Any, seconds: float) -> Any:
+        return channel.unary_unary("/llm.Model/Generate")(prompt.encode(), timeout=seconds)
+
     for server in gossiper.owners(conversation, 2, where={"model": model}, serving=True):
         try:
-            response = await client.post(f"{server.member.get('http')}/generate", json=prompt)
-        except httpx.ConnectError:
-            continue  # The server has just exited and never saw the request, so it is safe to try the next one.
-        return response.json()
+            text = await channels.call(server.member.endpoint, send, timeout_seconds=90)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
+                continue  # The server has just exited. A prompt changes nothing, so it is safe to try the next one.
+            raise HTTPException(502, f"the server failed: {error.code().name}") from None
+        return {"text": text.decode(), "server": server.member.endpoint}
     raise HTTPException(503, f"no healthy server is available for {model}")
 
 

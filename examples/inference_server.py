@@ -1,31 +1,22 @@
-"""Runs an inference server that publishes its model, URL and health for inference_router.py.
+"""Runs an inference server that publishes its model and health for inference_router.py.
 
-Start each server in this directory, with its own port:
+Routers call it on its gossip port, which accepts only the holders of the cluster's credentials. Start each server with:
 
-    pip install fastapi uvicorn
-    GOSSIPER_METADATA=model=llama,http=http://127.0.0.1:8001 uvicorn inference_server:app --port 8001
+    GOSSIPER_METADATA=model=llama python inference_server.py
+
+SIGUSR1 stops the routers from sending new requests. Send it a few seconds before you stop the server.
 """
 
 import asyncio
+import signal
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
-from fastapi import Body, FastAPI
+import grpc
 
 from gossiper import AsyncGossiper
 
 gossiper = AsyncGossiper("llm")
 SLOW_SECONDS = 60
-
-
-@asynccontextmanager
-async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with gossiper:
-        yield
-
-
-app = FastAPI(lifespan=lifespan)
 
 
 def run_model(prompt: str) -> str:
@@ -34,17 +25,28 @@ def run_model(prompt: str) -> str:
     return prompt.upper()
 
 
-@app.post("/generate")
-async def generate(prompt: str = Body()) -> dict[str, str]:
-    task = asyncio.create_task(asyncio.to_thread(run_model, prompt))
+async def generate(prompt: bytes, _context: object) -> bytes:
+    task = asyncio.create_task(asyncio.to_thread(run_model, prompt.decode()))
     if not (await asyncio.wait([task], timeout=SLOW_SECONDS))[0]:
         gossiper.set_health(serving=False, reason="the model is hung")
-        await task
-        gossiper.set_health(serving=True)
-    return {"text": await task, "server": gossiper.endpoint}
+        # The router's deadline cancels this handler, so the recovery must be reported without it.
+        task.add_done_callback(lambda _: gossiper.set_health(serving=True))
+    return (await asyncio.shield(task)).encode()
 
 
-@app.post("/drain")
-async def drain() -> None:
-    """Stop routers from sending new requests. Call this a few seconds before you stop the server."""
-    gossiper.set_health(serving=False, reason="draining")
+async def main() -> None:
+    service = grpc.method_handlers_generic_handler(
+        "llm.Model", {"Generate": grpc.unary_unary_rpc_method_handler(generate)}
+    )
+    gossiper.add_service(lambda server: server.add_generic_rpc_handlers([service]))
+    async with gossiper:
+        loop, stop_requested = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_signal_handler(signal.SIGUSR1, lambda: gossiper.set_health(serving=False, reason="draining"))
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signal_number, stop_requested.set)
+        print("serving at", gossiper.endpoint, flush=True)
+        await stop_requested.wait()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -97,7 +97,7 @@ class Coordinator:
 
     def __init__(self, node: ShardedNode) -> None:
         self.node = node
-        self._channels = Channels(node.gossiper.config.credentials())  # With TLS, it verifies each peer.
+        self._channels = Channels(node.gossiper.config.credentials())  # It verifies each peer.
 
     async def write(self, row: Row) -> None:
         check_row(row)
@@ -228,7 +228,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seed", dest="seeds", action="append", default=[], help="the host:port of a node to join")
     parser.add_argument("--rack", default="rack1", help="the rack or availability zone of this node")
     parser.add_argument("--replication-factor", dest="copies", type=int, default=3, help="the copies of each row")
-    parser.add_argument("--tls", type=Path, help="the directory with the certificate of this node")
+    parser.add_argument("--tls", type=Path, help="the certificate directory of this node, instead of GOSSIPER_SECRET")
     parser.add_argument("--replace", help="the host ID or endpoint of a dead node whose partitions this one takes")
     parser.add_argument("--throttle", type=float, default=64 * 2**20, help="the limit on repair, in bytes per second")
     parser.add_argument("--propagation-delay", type=float, default=3600, help="the seconds until a write is too late")

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import httpx
 import pytest
 from example_programs import CLIENT, Programs, request_json
 
+from antientropy import Channels, RepairConfig
 from gossiper import GossipConfig, Gossiper
+from peerkit.tls.secret import generate_secret
 
 pytestmark = pytest.mark.slow
 Eventually = Callable[..., None]
@@ -57,6 +62,42 @@ def test_fastapi_workers_partition_the_counters_by_key(programs: Programs, event
     assert {name: response["worker"] for name, response in after.items()} == {
         name: response["worker"] for name, response in before.items()
     }
+
+
+async def is_call_served(endpoint: str, method: str, **credentials: Any) -> bool:
+    def send(channel: Any, seconds: float) -> Any:
+        return channel.unary_unary(method)(b"apples", timeout=seconds)
+
+    channels = Channels(RepairConfig(**credentials).credentials())
+    try:
+        return bool(await channels.call(endpoint, send, timeout_seconds=10))
+    except grpc.aio.AioRpcError:
+        return False
+    finally:
+        await channels.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+@pytest.mark.parametrize(
+    ("command", "method"),
+    [
+        ("-m uvicorn fastapi_workers:app --port {port}", "/shop.Counters/Count"),
+        ("inference_server.py", "/llm.Model/Generate"),
+    ],
+)
+def test_forwarded_requests_need_the_secret(
+    programs: Programs, eventually: Eventually, command: str, method: str
+) -> None:
+    secret, public_port = generate_secret(), programs.port()
+    program = programs.start("member", *command.format(port=public_port).split(), GOSSIPER_SECRET=secret)
+    eventually(lambda: re.search("Uvicorn running|serving at", program.log), "the program has started")
+    (port,) = program.list_listening_ports() - {public_port}
+    endpoint = f"127.0.0.1:{port}"
+    assert asyncio.run(is_call_served(endpoint, method, secret=secret))
+    assert not asyncio.run(is_call_served(endpoint, method, secret=generate_secret()))
+    assert not asyncio.run(is_call_served(endpoint, method, plaintext=True))
+    with pytest.raises(httpx.TransportError):
+        CLIENT.get(f"http://{endpoint}/members")
 
 
 def test_flask_workers_invalidate_each_others_caches(
@@ -127,24 +168,25 @@ def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: E
 
 
 HANGING_SERVER_SOURCE = """
-import time
+import asyncio, time
 from pathlib import Path
 import inference_server
-from inference_server import app
+from inference_server import generate
 
 def run_model(prompt):
     while "model" in prompt and Path("{path}").exists():
         time.sleep(0.1)
     return prompt
 
-@app.middleware("http")
-async def hang_the_loop(request, call_next):
-    while b"loop" in await request.body() and Path("{path}").exists():
+async def hang_the_loop(prompt, context):
+    while b"loop" in prompt and Path("{path}").exists():
         time.sleep(0.1)
-    return await call_next(request)
+    return await generate(prompt, context)
 
 inference_server.run_model = run_model
+inference_server.generate = hang_the_loop
 inference_server.SLOW_SECONDS = 0.5
+asyncio.run(inference_server.main())
 """
 
 
@@ -153,15 +195,7 @@ def test_router_skips_hung_draining_and_dead_servers(
 ) -> None:
     hang_flag = tmp_path / "hangs"
     (tmp_path / "hanging.py").write_text(HANGING_SERVER_SOURCE.format(path=str(hang_flag)))
-    ports = [programs.port(), programs.port()]
-    servers = [
-        programs.start(
-            f"server{port}",
-            *("-m", "uvicorn", "hanging:app", "--port", str(port)),
-            GOSSIPER_METADATA=f"model=llama,http=http://127.0.0.1:{port}",
-        )
-        for port in ports
-    ]
+    servers = [programs.start(name, "-m", "hanging", GOSSIPER_METADATA="model=llama") for name in ("one", "two")]
     port = programs.port()
     programs.start("router", "-m", "uvicorn", "inference_router:app", "--port", str(port))
 
@@ -178,7 +212,7 @@ def test_router_skips_hung_draining_and_dead_servers(
     for component, reason in (("model", "the model is hung"), ("loop", "its event loop has been blocked")):
         hang_flag.touch()
         with suppress(httpx.ReadTimeout):
-            CLIENT.post(f"http://127.0.0.1:{ports[0]}/generate", json=f"hang the {component}", timeout=0.5)
+            CLIENT.post(f"http://127.0.0.1:{port}/llama/0", json=f"hang the {component}", timeout=0.5)
         eventually(
             lambda reason=reason: any(reason in state for state in get_server_states()), "the hung server is detected"
         )
@@ -187,10 +221,10 @@ def test_router_skips_hung_draining_and_dead_servers(
         hang_flag.unlink()
         eventually(lambda: get_server_states() == ["serving", "serving"], "the hung server has recovered")
 
-    CLIENT.post(f"http://127.0.0.1:{ports[1]}/drain")
+    servers[1].process.send_signal(signal.SIGUSR1)
     eventually(lambda: get_server_states() == ["draining", "serving"], "the second server is draining")
     (first,) = collect_responding_servers()
-    assert first not in {other, "nobody"}
+    assert first in servers[0].log
     servers[0].process.kill()
     eventually(lambda: get_server_states() == ["down", "draining"], "the killed server is marked down")
     assert collect_responding_servers() == {"nobody"}

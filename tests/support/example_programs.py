@@ -15,6 +15,8 @@ import httpx
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+#: The state of a listening socket in ``/proc/net/tcp``.
+_LISTENING = "0A"
 
 
 class Program:
@@ -35,6 +37,16 @@ class Program:
     @property
     def log(self) -> str:
         return self._log.read_text()
+
+    def list_listening_ports(self) -> set[int]:
+        """Return the TCP ports on which the processes of this program listen. Works only on Linux."""
+        files = set()
+        for descriptors in Path("/proc").glob("[0-9]*/fd"):
+            with suppress(ProcessLookupError, FileNotFoundError):
+                if os.getpgid(int(descriptors.parent.name)) == self.process.pid:
+                    files |= {os.path.realpath(path).rpartition("/")[2] for path in descriptors.iterdir()}
+        rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+        return {int(row[1][-4:], 16) for row in rows if row[3] == _LISTENING and f"socket:[{row[9]}]" in files}
 
     def kill(self) -> None:
         with suppress(ProcessLookupError):
