@@ -25,7 +25,7 @@ from benchmarks.common import ROOT, Json, collect_environment, format_environmen
 SIMULATED: Final = ("cold_start", "detection", "spread", "convergence", "sharded_balance")
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
-    *("exchange", "tls", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
+    *("exchange", "secret", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
     *("sharded_repair", "sharded_join", "store", "refill", "tables", "processes", "sharded_fill"),
 )
 NAMES: Final = SIMULATED + TIMED

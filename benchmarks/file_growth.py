@@ -19,9 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-import grpc.aio
-
-from antientropy import LmdbRowStore, RepairConfig, RepairService, ReplicatedRange, Row, TokenRange
+from antientropy import LmdbRowStore, RepairConfig, RepairService, ReplicatedRange, Row, TokenRange, listen, new_server
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 
 VALUE_BYTES: Final = 100
@@ -48,8 +46,9 @@ async def start_services(
     stack: AsyncExitStack, stores: Sequence[LmdbRowStore], config: RepairConfig
 ) -> list[RepairService]:
     """Start one repair service per store. They stop when ``stack`` closes."""
-    servers = [grpc.aio.server() for _ in stores]
-    endpoints = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in servers]
+    tls = config.credentials()
+    servers = [new_server(calls_max=100, tls=tls) for _ in stores]
+    endpoints = [await listen(server, "127.0.0.1:0", tls) for server in servers]
     services = []
     for store, server, endpoint in zip(stores, servers, endpoints, strict=True):
         service = RepairService({"rows": store}, _Membership(endpoint, endpoints), config)

@@ -1,4 +1,4 @@
-"""A cluster of member processes in a network namespace, for ``benchmarks.processes``. It requires Linux.
+"""A cluster of member processes in a network namespace, for the benchmarks of real members. It requires Linux.
 
 Members append their events to one file, with their own timestamps. The harness reads that file a few times per second
 and takes everything else from ``/proc``, so it uses little CPU time and never calls a member.
@@ -28,7 +28,7 @@ _ESTABLISHED: Final = "01"
 Command = Sequence[str]
 
 
-def list_hosts(nodes: int) -> list[str]:
+def _list_hosts(nodes: int) -> list[str]:
     """Return the IP addresses of the members of a cluster."""
     return [f"10.77.{number // 250}.{number % 250 + 1}" for number in range(nodes)]
 
@@ -54,7 +54,7 @@ class Cluster:
     """
 
     def __init__(self, command: Command, nodes: int, namespace_pid: int, directory: Path) -> None:
-        self.endpoints = [f"{host}:7000" for host in list_hosts(nodes)]
+        self.endpoints = [f"{host}:7000" for host in _list_hosts(nodes)]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._report_times: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
         """For each status and endpoint, the observers whose latest report it is, and the time of that report."""

@@ -1,14 +1,16 @@
 """Compare failure detection time and resource usage of real processes with those of other libraries.
 
-Usage: ``python -m benchmarks.processes [--nodes N] [--only LIBRARY] [--tls] [--skip PHASE] [--json]``
+Usage: ``python -m benchmarks.processes [--nodes N] [--only LIBRARY] [--plaintext] [--skip PHASE] [--json]``
 
-Runs clusters of gossiper (without and with TLS), kinship and memberlist in sequence, with default settings. Requires
-Linux. The members share a network namespace in which each has its own address. Python members import their library
-and wait for each other, so that the start can be reported with and without imports. These phases follow:
+Runs clusters of gossiper (in plaintext and with a secret), kinship (with a key) and memberlist (in plaintext) in
+sequence, with default settings. Requires Linux.
+
+The members share a network namespace in which each has its own address. Python members import their library and wait
+for each other, so that the start can be reported with and without imports. These phases follow:
 
 * ``idle``: After 15 quiet seconds, CPU time, packets and connections are measured for 30 s.
 * ``overload``: Busy loops starve all members of CPU time. Afterward, the benchmark measures the time until the packet
-  rate stays within 25 % of the idle rate. This phase requires ``idle``, and runs only for gossiper without TLS.
+  rate stays within 25 % of the idle rate. This phase requires ``idle``, and runs only for gossiper in plaintext.
 * ``failures``: Some processes are killed, and then some hosts fail: their processes are suspended and their packets are
   dropped. The benchmark measures the time until the last live member detects each failure. The failures are spaced out,
   because all members share the machine's cores, and would otherwise be measured under overload. Finally, the event
@@ -35,7 +37,8 @@ from typing import Final
 
 from benchmarks.common import ROOT, Json, create_parser, format_table, log_progress, print_result, read_cpu_seconds
 from benchmarks.peers import BUILD, MEMBERLIST, PYTHON, skip_if_unavailable
-from benchmarks.process_cluster import Cluster, Command, list_hosts, open_cluster
+from benchmarks.process_cluster import Cluster, Command, open_cluster
+from peerkit.tls.secret import generate_secret
 
 LIBRARIES: Final = ("gossiper", "kinship", "memberlist")
 PHASES: Final = ("idle", "overload", "failures", "small")
@@ -74,9 +77,9 @@ ROW_TITLES: Final = {
 }
 
 
-def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> Json:
+def measure(library: str, options: argparse.Namespace, *, has_secret: bool = False) -> Json:
     """Benchmark the members of ``library``. A cluster that does not converge is not measured any further."""
-    name, is_python = f"{library}-tls" if tls else library, library != "memberlist"
+    name, is_python = f"{library}-secret" if has_secret else library, library != "memberlist"
     phases = set(PHASES) - set(options.skip)
     result: Json = {}
 
@@ -85,8 +88,7 @@ def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> 
         result.update(values)
 
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
-        certificates = _issue_certificates(Path(directory), max(options.nodes, *SMALL_SIZES)) if tls else ""
-        command = _build_command(library, options.block_seconds, certificates)
+        command = build_command(library, Path(directory), has_secret=has_secret, block_seconds=options.block_seconds)
         logs = options.log_dir or Path(directory)
         with open_cluster(command, options.nodes, logs / name) as cluster:
             record("start", _measure_start(cluster, has_imports=is_python))
@@ -108,20 +110,23 @@ def measure(library: str, options: argparse.Namespace, *, tls: bool = False) -> 
     return result
 
 
-def _issue_certificates(directory: Path, nodes: int) -> str:
-    from peerkit.tls.ca import create_ca, issue_certificate  # noqa: PLC0415 - requires an optional dependency
-
-    create_ca(directory, "benchmark")
-    for host in list_hosts(nodes):
-        issue_certificate(directory, directory / host, "node", hosts=[host])
-    return str(directory)
-
-
-def _build_command(library: str, block_seconds: float, certificates: str) -> Command:
+def build_command(library: str, directory: Path, *, has_secret: bool, block_seconds: float = 0.0) -> Command:
+    """Return the command of a member. If ``has_secret`` is True, create its secret file in ``directory``."""
     if library == "memberlist":
         return [str(BUILD / "memberlist" / "bin" / "member")]
+    secret_file = ""
+    if has_secret:
+        secret_file = str(directory / "secret")
+        Path(secret_file).write_text(generate_secret())
     program = Path(__file__).parent / "peers" / "python" / "member.py"
-    return [sys.executable, "-P", str(program), library, str(block_seconds), certificates]
+    return [sys.executable, "-P", str(program), library, str(block_seconds), secret_file]
+
+
+def prepare_process() -> None:
+    """Set the environment that the members inherit, and make SIGTERM end them too."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Exit through the blocks that kill the members.
+    os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # Cache bytecode, as an installed package would.
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(BUILD / "python" / "packages")])
 
 
 def _measure_start(cluster: Cluster, *, has_imports: bool) -> Json:
@@ -216,7 +221,7 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add = parser.add_argument
     add("--nodes", type=int, default=100, help="cluster size, at least 5 (default: %(default)s)")
     add("--only", action="append", choices=LIBRARIES, help="run only this library; may be repeated")
-    add("--tls", action=argparse.BooleanOptionalAction, help="run gossiper only with or without TLS (default: both)")
+    add("--plaintext", action=argparse.BooleanOptionalAction, help="run gossiper only without or with a secret")
     add("--skip", nargs="+", action="extend", default=[], choices=PHASES, help="phases to skip")
     add("--block-seconds", type=float, default=30.0, help="how long event loops block, or 0 (default: 30)")
     add("--spacing-seconds", type=float, default=6.3, help="the time between two failures (default: %(default)s)")
@@ -230,16 +235,14 @@ def main() -> None:
     """Run the benchmark and print the results."""
     options = parse_options()
     libraries: Collection[str] = options.only or LIBRARIES
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Exit through the blocks that kill the members.
-    os.environ["PYTHONDONTWRITEBYTECODE"] = ""  # Cache bytecode, as an installed package would.
-    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(BUILD / "python" / "packages")])
+    prepare_process()
     results: list[Json] = []
     if "gossiper" in libraries:
         imports = measure_import("from gossiper import AsyncGossiper; import gossiper.transport.grpc")
-        if options.tls is not True:
+        if options.plaintext is not False:
             results.append({"title": "gossiper", **imports, **measure("gossiper", options)})
-        if options.tls is not False:
-            results.append({"title": "gossiper, TLS", **measure("gossiper", options, tls=True)})
+        if options.plaintext is not True:
+            results.append({"title": "gossiper, secret", **measure("gossiper", options, has_secret=True)})
     if "kinship" in libraries:
         with skip_if_unavailable(PYTHON):
             PYTHON.build()

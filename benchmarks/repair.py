@@ -2,8 +2,9 @@
 
 Usage: ``python -m benchmarks.repair [--rows N] [--differences 0,1,100,10000] [--write-rounds N] [--json]``
 
-Two processes with identical LMDB stores communicate over gRPC. Some rows are changed, half of them on each replica, and
-one process runs a repair. Each case reports the medians of five runs.
+Two processes with identical LMDB stores communicate over gRPC, in plaintext, so that the byte counts compare with those
+of other libraries. Some rows are changed, half of them on each replica, and one process runs a repair. Each case
+reports the medians of five runs.
 
 ``overhead, bytes`` is all traffic except row keys and values, as counted by the library. ``on the wire`` adds HTTP/2
 framing, and is counted by a relay between the replicas. ``streamed / differing`` should be 1, because each differing
@@ -82,7 +83,10 @@ class Replica:
     async def join(self, local: str, replicas: list[str]) -> None:
         """Start the gRPC server and the repair service."""
         config = RepairConfig(
-            version_at=version_at, version_time=version_time, purge_interval_seconds=PURGE_INTERVAL_SECONDS
+            version_at=version_at,
+            version_time=version_time,
+            purge_interval_seconds=PURGE_INTERVAL_SECONDS,
+            plaintext=True,
         )
         self._service = RepairService({"rows": self.store}, FixedMembership(local, replicas), config)
         self._service.register(self._server)

@@ -70,8 +70,8 @@ class CountingStore(LmdbRowStore):
 class CountingTransport(GrpcPeerTransport):
     """A transport that counts its calls by peer and method."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, config: GossipConfig) -> None:
+        super().__init__(config.credentials())
         self.calls: Counter[tuple[str, str]] = Counter()
 
     def connect(self, endpoint: str) -> Any:
@@ -105,7 +105,7 @@ class Cluster:
             )
             self.stores.append(CountingStore(self._directory / str(number), durable=False))
             self._stack.enter_context(self.stores[-1])
-            self.transports.append(CountingTransport())
+            self.transports.append(CountingTransport(config))
             self._stack.push_async_callback(self.transports[-1].close)
             node = ShardedNode(
                 AsyncGossiper(config),

@@ -2,9 +2,11 @@
 
 Usage: ``python -m benchmarks.store [--seconds 9] [--clients 32] [--json]``
 
-In both systems, a put is acknowledged once a majority has it on disk, and a get is linearizable. The measurements
-alternate so that both see the same machine load. Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian
-provides it in ``etcd-server``). Without etcd, only the store is measured.
+Both systems use plaintext. A put is acknowledged once a majority has it on disk, and a get is linearizable. The
+measurements alternate so that both see the same machine load.
+
+Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it in ``etcd-server``). Without etcd,
+only the store is measured.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ class Cluster:
 @contextmanager
 def store_cluster(directory: Path) -> Iterator[Cluster]:
     """Run a kvstore cluster for the duration of the context."""
-    nodes = [LocalNode(directory / f"node{number}") for number in range(NODES)]
+    nodes = [LocalNode(directory / f"node{number}", plaintext=True) for number in range(NODES)]
     try:
         start_cluster(nodes)
         yield Cluster("kvstore", [node.clients for node in nodes], [node.ready["pid"] for node in nodes])

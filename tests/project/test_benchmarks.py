@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import detection, micro, process_cluster, processes, spread
+from benchmarks import detection, micro, process_cluster, processes, spread, store
 from benchmarks.common import ROOT, print_result, read_cpu_seconds
 from benchmarks.members import imitate_cassandra
 from benchmarks.peers import __main__ as peers
@@ -39,9 +39,18 @@ def test_compact_exchange_is_smaller_than_plain() -> None:
     assert compact["microseconds"] > 0
 
 
-def test_tls_overhead_is_small() -> None:
-    result = run_benchmark("tls", "--turns", "1")
-    assert 0 < result["ratio"]["bytes"] < 60
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_clusters_form_in_plaintext_and_with_a_secret() -> None:
+    result = run_benchmark("secret", "--nodes=3", "--repetitions=1")
+    (plaintext,), (secret,) = result["runs"]["plaintext"], result["runs"]["secret"]
+    assert result["ratio"] == secret["seconds"] / plaintext["seconds"] > 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_store_serves_the_load_generator(tmp_path: Path) -> None:
+    with store.store_cluster(tmp_path) as cluster:
+        results = store.measure([cluster], clients=2, seconds=0.3)
+    assert min(result["per_second"] for result in results) > 0
 
 
 @pytest.mark.parametrize(("name", "case"), [("failure_detector", "report_half"), ("tree", "build_tree")])
@@ -138,22 +147,22 @@ def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
     assert min(case.values()) > 0
 
 
-@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize("has_secret", [False, True])
 def test_real_processes_distinguish_failed_from_blocked_members(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, tls: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_secret: bool
 ) -> None:
     monkeypatch.setattr(processes, "QUIET_SECONDS", 0.5)
     monkeypatch.setattr(processes, "IDLE_SECONDS", 1.0)
-    skipped = ["small", "overload", *(["failures"] if tls else [])]
+    skipped = ["small", "overload", *(["failures"] if has_secret else [])]
     options = processes.parse_options(
         ["--nodes=6", "--block-seconds=6", "--spacing-seconds=0", f"--log-dir={tmp_path}", "--skip", *skipped]
     )
-    result = processes.measure("gossiper", options, tls=tls)
+    result = processes.measure("gossiper", options, has_secret=has_secret)
     assert result["start_after_imports_seconds"] < result["start_seconds"] < math.inf
     assert min(result["idle_cpu_percent"], result["idle_packets_per_second"], *result["connections"]) > 0
     assert result["healthy_convicted"] == 0
     assert len(list(tmp_path.glob("*/*.log"))) == 6
-    if not tls:
+    if not has_secret:
         assert max(*result["kill_seconds"], *result["stopped_host_seconds"]) < process_cluster.DETECTION_SECONDS_MAX
         assert result["blocked"] == 2
 

@@ -1,7 +1,7 @@
-"""Runs one member as a process: ``member.py gossiper|kinship BLOCK_SECONDS CERTIFICATES LISTEN [SEED]``.
+"""Runs one member as a process: ``member.py gossiper|kinship BLOCK_SECONDS SECRET_FILE LISTEN [SEED]``.
 
-It imports the library, reports "ready", and starts when its standard input is closed. ``CERTIFICATES`` is empty, or a
-directory with one TLS directory per host.
+It imports the library, reports "ready", and starts when its standard input is closed. If ``SECRET_FILE`` is empty,
+gossiper uses plaintext.
 
 Whenever a member comes up or goes down, including this one, it prints a line with the Unix time, the observer, "up" or
 "down", and the member's endpoint. SIGUSR1 blocks the event loop in ``time.sleep``, and SIGUSR2 in a pure Python loop.
@@ -14,12 +14,15 @@ import os
 import signal
 import sys
 import time
-from pathlib import Path
 
-LIBRARY, BLOCK_SECONDS, CERTIFICATES, LISTEN, *SEEDS = sys.argv[1:]
+LIBRARY, BLOCK_SECONDS, SECRET_FILE, LISTEN, *SEEDS = sys.argv[1:]
 #: The modules that gossiper would import on first use, during the start.
 LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc", "gossiper.explain.text")
-LATE_TLS_IMPORTS = ("cryptography.hazmat.backends.openssl", "_strptime")
+LATE_SECRET_IMPORTS = (
+    "cryptography.x509",
+    "cryptography.hazmat.primitives.kdf.hkdf",
+    "cryptography.hazmat.backends.openssl",
+)
 
 
 def report(status: str, endpoint: str) -> None:
@@ -43,11 +46,11 @@ def block_in_python(*_: object) -> None:
 
 async def run_gossiper() -> None:
     library = importlib.import_module("gossiper")
-    for module in (*LATE_IMPORTS, *(LATE_TLS_IMPORTS if CERTIFICATES else ())):
+    for module in (*LATE_IMPORTS, *(LATE_SECRET_IMPORTS if SECRET_FILE else ())):
         importlib.import_module(module)
     wait_for_start()
-    tls = Path(CERTIFICATES, LISTEN.partition(":")[0]) if CERTIFICATES else None
-    config = library.GossipConfig(cluster_name="benchmark", listen=LISTEN, seeds=tuple(SEEDS), tls=tls)
+    credentials = {"secret_file": SECRET_FILE} if SECRET_FILE else {"plaintext": True}
+    config = library.GossipConfig(cluster_name="benchmark", listen=LISTEN, seeds=tuple(SEEDS), **credentials)
     async with library.AsyncGossiper(config) as member:
         report("up", LISTEN)
         async for event in member.events():  # The first events describe the members that are already alive.
