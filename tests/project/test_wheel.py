@@ -86,13 +86,13 @@ class Installation:
         return output
 
     @contextmanager
-    def run_cluster(self, data: Path, *options: str) -> Iterator[dict[str, Any]]:
+    def run_cluster(self, data: Path, *options: str, **variables: str) -> Iterator[dict[str, Any]]:
         """Run ``kvstore cluster`` and yield its description. Afterwards, check that no node logged an error."""
         options = ("--base-port=0", "--interval-seconds=0.2", "--output=json", f"--data={data}", *options)
         with subprocess.Popen(
             [self.directory / "bin" / "kvstore", "cluster", *options],
             cwd=self.directory,
-            env=get_clean_environment(),
+            env=get_clean_environment() | variables,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
         ) as process:
@@ -225,7 +225,7 @@ def test_every_module_can_be_imported_with_the_lowest_versions(lowest: Installat
 
 
 def test_every_module_can_be_imported_without_extras_and_warnings(newest: Installation) -> None:
-    newest.run("python", "-W", "error", "-c", IMPORT_ALL, "cryptography", "psycopg", "pymysql")
+    newest.run("python", "-W", "error", "-c", IMPORT_ALL, "psycopg", "pymysql")
 
 
 def test_node_serves_requests_with_the_newest_versions(newest: Installation, tmp_path: Path) -> None:
@@ -244,7 +244,7 @@ def test_command_without_arguments_prints_its_usage(lowest: Installation, comman
         ("tablediff compare --tabel orders", 2, "--tabel"),
         ("tablediff compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
         ("gossiper run --interval soon", 2, "soon"),
-        ("gossiper run --cluster-name c --listen 192.0.2.1:7000", 1, "192.0.2.1"),
+        ("gossiper run --cluster-name c --plaintext --listen 192.0.2.1:7000", 1, "192.0.2.1"),
         ("kvstore get", 2, "KEY"),
         ("kvstore get city --node 127.0.0.1:1", 5, "127.0.0.1:1"),
         ("nodetool statsu", 2, "'status'"),
@@ -277,19 +277,42 @@ with grpc.secure_channel(sys.argv[1], grpc.ssl_channel_credentials(*files)) as c
 """
 
 
-def test_tls_cluster_serves_clients_operators_probes_and_metrics(lowest: Installation, tmp_path: Path) -> None:
-    with lowest.run_cluster(tmp_path, "--nodes=2", "--secure") as cluster:
+def test_cluster_with_a_secret_serves_clients_operators_and_metrics(lowest: Installation, tmp_path: Path) -> None:
+    secret = lowest.run("gossiper", "secret").stdout
+    (tmp_path / "secret").write_text(secret)
+    with lowest.run_cluster(tmp_path, "--nodes=2", GOSSIPER_SECRET=secret) as cluster:
         first, second = cluster["nodes"]
-        tls = str(tmp_path / "tls" / "operator")
-        lowest.run("kvstore", "put", "city", "Paris", "--node", first["clients"], KVSTORE_TLS=tls)
+        lowest.run("kvstore", "put", "city", "Paris", "--node", first["clients"], GOSSIPER_SECRET=secret)
         lowest.run("kvstore", "get", "city", "--node", second["clients"], status=5)
-        nodetool = ("nodetool", "-p", second["admin"].rpartition(":")[2], "--tls", tls)
+        nodetool = ("nodetool", "-p", second["admin"].rpartition(":")[2], f"--secret-file={tmp_path / 'secret'}")
         lowest.run_in_terminal(*nodetool, "repair")
         assert b"UN" in lowest.run_in_terminal(*nodetool, "status", "--watch", interrupt_at=b"UN")
-        assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, second["clients"], tls).stdout
         web = json.loads((tmp_path / "node1" / "ready.json").read_text())["web"]
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{web}/metrics") as response:
             assert b"\ngossiper_exchanges_total{" in response.read()
+
+
+def test_node_with_certificates_serves_probes_and_denies_a_client(
+    lowest: Installation, tmp_path: Path, eventually: Callable[..., None]
+) -> None:
+    for arguments in ("init kvstore", "node 127.0.0.1", "client web", "client other"):
+        lowest.run("gossiper", "tls", *arguments.split())
+    tls, ready_file = lowest.directory / "tls", tmp_path / "ready.json"
+    (tls / "127.0.0.1" / "deny.txt").write_text((tls / "other" / "tls.crt").read_text())
+    options = [f"--listen-{name}=127.0.0.1:0" for name in ("peers", "clients", "admin")]
+    options += [f"--data-dir={tmp_path}", f"--ready-file={ready_file}", f"--tls={tls / '127.0.0.1'}"]
+    command = [str(lowest.directory / "bin" / "kvstore"), "serve", "--replication-factor=1", *options]
+    with subprocess.Popen(command, cwd=lowest.directory, env=get_clean_environment()) as process:
+        try:
+            eventually(ready_file.exists, "the node is ready")
+            address = json.loads(ready_file.read_text())["clients"]
+            lowest.run("kvstore", "put", "city", "Paris", "--node", address, "--tls=tls/web")
+            assert (
+                "denied" in lowest.run("kvstore", "get", "city", "--node", address, "--tls=tls/other", status=5).stderr
+            )
+            assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, address, "tls/web").stdout
+        finally:
+            process.terminate()
 
 
 def test_tables_are_repaired_from_mysql_to_postgresql(lowest: Installation, new_database: NewDatabase) -> None:
