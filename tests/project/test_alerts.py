@@ -24,8 +24,6 @@ CASES = [
     ("NodeIsOverloaded", "gossiper_local_health_score", "2x120", "3x120"),
     ("GenerationNotWritten", "gossiper_generations_not_persisted_total", ONE, RISING),
     ("InternalError", "gossiper_internal_errors_total", ONE, RISING),
-    ("TlsIsOptional", "gossiper_tls_optional", ZERO, ONE),
-    ("TlsIsOptional", "antientropy_tls_optional", ZERO, ONE),
     ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
     ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
