@@ -107,7 +107,8 @@ class LocalNode(Child):
 
     def client(self, *, timeout_seconds: float = 10.0) -> KeyValueClient:
         """Create a client for this node. Use it as a context manager."""
-        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds)
+        plaintext = bool(self.settings.get("plaintext"))
+        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, plaintext=plaintext)
 
     def alive_count(self) -> int:
         """Return how many replicas this node considers alive (including itself), or 0 if the request fails."""
