@@ -308,7 +308,7 @@ def test_node_with_certificates_serves_probes_and_denies_a_client(
             address = json.loads(ready_file.read_text())["clients"]
             lowest.run("kvstore", "put", "city", "Paris", "--node", address, "--tls=tls/web")
             assert (
-                "denied" in lowest.run("kvstore", "get", "city", "--node", address, "--tls=tls/other", status=5).stderr
+                "denied" in lowest.run("kvstore", "get", "city", "--node", address, "--tls=tls/other", status=1).stderr
             )
             assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, address, "tls/web").stdout
         finally:

@@ -21,6 +21,7 @@ LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc", "gossiper
 LATE_SECRET_IMPORTS = (
     "cryptography.x509",
     "cryptography.hazmat.primitives.kdf.hkdf",
+    "cryptography.hazmat.primitives.serialization",
     "cryptography.hazmat.backends.openssl",
 )
 
