@@ -2,93 +2,96 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
+import random
 import shlex
-import signal
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from page_runner import OpenPage
-from pages import find_code_blocks, find_sessions
+from page_runner import WAIT_SECONDS, OpenPage, PageRunner
+from pages import find_code_blocks
 
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.cli.main import main as gossiper
-from peerkit.tls.credentials import Tls
-from peerkit.tls.identity import parse_roles
 
 pytestmark = pytest.mark.slow
 
 PAGE = "security.md"
+HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
 
-@pytest.fixture(autouse=True)
-def enter_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
+@pytest.fixture
+def guide(open_page: OpenPage, monkeypatch: pytest.MonkeyPatch) -> PageRunner:
+    """Open the page. Its machines become loopback addresses of this test, so its ports need not change."""
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    runner = open_page(PAGE)
+    network = f"127.{random.SystemRandom().randrange(1, 255)}.{random.SystemRandom().randrange(255)}"
+    runner.substitutions = {f"10.0.0.{number}": f"{network}.{number}" for number in range(1, 5)}
+    return runner
 
 
-def test_commands_create_the_documented_certificates(capsys: pytest.CaptureFixture[str]) -> None:
-    for command, _ in find_sessions(PAGE):
-        if command.startswith("gossiper tls"):
-            assert gossiper(command.split()[1:]) == 0, command
-    assert Tls(Path("tls/10.0.0.2")).identity.hosts == ("10.0.0.2", "db-2.shop.internal")
-    host_id = Tls(Path("tls/10.0.0.1")).identity.name
-    assert gossiper(["tls", "node", "10.0.0.1"]) == 0  # A renewal keeps the identity.
-    assert Tls(Path("tls/10.0.0.1")).identity.name == host_id
-    capsys.readouterr()
-    assert gossiper(["tls", "init", "shop"]) == 1
-    assert "already" in capsys.readouterr().err
-
-
-def test_guide_shows_real_output(
-    open_page: OpenPage, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
-) -> None:
-    """One local cluster serves both the first section and the revocations, for which it stands in for ``shop``."""
-    start_command = find_code_blocks(PAGE, "sh")[0].splitlines()[-1].removeprefix("kvstore ")
-    options = "--base-port 0 --interval-seconds 0.1 --output json"
-    arguments = [sys.executable, "-m", "gossiper_tools.kvstore", *shlex.split(f"{start_command} {options}")]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as cluster:
+@contextmanager
+def run_node(guide: PageRunner, host: str, *options: str, tls: str = "") -> Iterator[Path]:
+    """Run the page's ``kvstore serve`` for ``host``, with ``tls`` in place of the secret if given. Yield its log."""
+    (command,) = find_code_blocks(PAGE, "sh")
+    command = command.replace("\\\n", "").replace("$HOST", host).replace("--data-dir data", f"--data-dir {host}")
+    if tls:
+        command = command.replace("--secret-file secret", f"--tls {tls}")
+    arguments = [*shlex.split(guide.substitute(command)), "--interval-seconds", "0.2", *options]
+    log = Path(f"{host}.log")
+    with log.open("w") as output, subprocess.Popen(arguments, stdout=output, stderr=output) as process:
         try:
-            assert cluster.stdout is not None
-            first, _, last = json.loads(cluster.stdout.readline())["nodes"]
-            monkeypatch.setenv("KVSTORE_NODE", first["clients"])
-            guide = open_page(PAGE)
-            guide.substitutions = {"127.0.0.1:9042": first["clients"]}
-            guide.default_options["nodetool"] = ["-p", first["admin"].rpartition(":")[2]]
-            while not guide.remaining[0][0].startswith("nodetool"):
-                guide.run("", status=None)
-
-            guide.substitutions["shop"] = "kvstore"
-            monkeypatch.chdir("cluster")
-            monkeypatch.setenv("KVSTORE_TLS", "tls/operator")
-            guide.execute("gossiper tls client alice --operator")
-            guide.execute("gossiper tls client website")
-            guide.run("revoke")
-            os.kill(last["pid"], signal.SIGKILL)
-            eventually(lambda: "\nDN " in guide.execute("nodetool status")[1])
-            (prefix,) = re.findall(r"(?m)^DN .* ([0-9a-f]{8})\b", guide.execute("nodetool status")[1])
-            ((command, _),) = guide.remaining
-            guide.substitutions[command.split()[-1]] = prefix
-            guide.run("removenode")
+            yield log
         finally:
-            cluster.send_signal(signal.SIGINT)
+            process.terminate()
+
+
+def test_three_hosts_share_a_secret_and_report_a_mismatch(
+    guide: PageRunner, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
+) -> None:
+    guide.run("gossiper secret > secret")
+    assert Path("secret").stat().st_mode & 0o077 == 0
+    with ExitStack() as exit_stack:
+        first_log, *_ = (exit_stack.enter_context(run_node(guide, host)) for host in HOSTS)
+        for command in ("kvstore put", "export", "kvstore get", "nodetool"):
+            guide.run(command, retry=True)
+
+        monkeypatch.delenv("GOSSIPER_SECRET_FILE")
+        guide.run("> other")
+        guide.run("--secret-file other", status=1)
+        (warning,) = find_code_blocks(PAGE, "text")
+        eventually(lambda: guide.substitute(warning) in first_log.read_text(), "the seed has logged it", WAIT_SECONDS)
+
+
+def test_node_without_a_secret_does_not_listen_beyond_loopback(guide: PageRunner) -> None:
+    guide.run("--listen 10.0.0.9", exact=True, status=2)
+
+
+def test_client_certificate_works_until_it_is_denied(guide: PageRunner, eventually: Callable[..., None]) -> None:
+    for command in ("tls init", "tls node", "tls client website", "tls client alice"):
+        guide.run(command)
+    options = ("--cluster-name", "shop", "--replication-factor", "1", "--seeds", guide.substitute("10.0.0.1:7000"))
+    with run_node(guide, HOSTS[0], *options, tls="tls/10.0.0.1"):
+        write = "kvstore put city Paris --node 10.0.0.1:9042 --tls tls/website"
+        eventually(lambda: guide.execute(write)[0] == 0, "the client is admitted", WAIT_SECONDS)
+        assert guide.execute("nodetool -h 10.0.0.1 --tls tls/alice status")[0] == 0
+        assert guide.execute("nodetool -h 10.0.0.1 --tls tls/website status")[0] != 0
+        guide.run("deny.txt")
+        guide.run("--tls tls/website", status=None, retry=True)
 
 
 def test_role_mapping_is_valid() -> None:
     (settings,) = map(tomllib.loads, find_code_blocks(PAGE, "toml"))
-    assert set(settings) <= set(GossipConfig.__dataclass_fields__)
-    assert parse_roles(settings["tls_roles"])
+    assert GossipConfig(cluster_name="shop", listen="127.0.0.1:0", tls=Path("tls"), **settings).tls_roles
 
 
 async def test_program_calls_a_service_over_tls() -> None:
-    assert gossiper(["tls", "init", "shop"]) == gossiper(["tls", "node", "127.0.0.1"]) == 0
     transports = []
 
     async def ping(request: bytes, context: Any) -> bytes:
@@ -96,7 +99,7 @@ async def test_program_calls_a_service_over_tls() -> None:
         return request
 
     handler = grpc.method_handlers_generic_handler("shop.Shop", {"Ping": grpc.unary_unary_rpc_method_handler(ping)})
-    member = AsyncGossiper("shop", listen="127.0.0.1:0", tls="tls/127.0.0.1")
+    member = AsyncGossiper("shop", listen="127.0.0.1:0")
     member.add_service(lambda server: server.add_generic_rpc_handlers([handler]))
     namespace: dict[str, Any] = {}
     (program,) = find_code_blocks(PAGE)
