@@ -131,7 +131,7 @@ async def test_application_serves_nodetool(capsys: pytest.CaptureFixture[str]) -
         server = await namespace["serve_nodetool"](gossiper)
         try:
             for command in ("status", "drain"):
-                assert await asyncio.to_thread(nodetool, ["-h", "127.0.0.1", "-p", port, command]) == 0
+                assert await asyncio.to_thread(nodetool, ["-p", port, command]) == 0
         finally:
             await server.stop(None)
         assert f"UN  {gossiper.endpoint.rpartition(':')[0]}" in capsys.readouterr().out

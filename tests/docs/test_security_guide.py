@@ -63,14 +63,16 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(
             guide.run(command, retry=True)
 
         monkeypatch.delenv("GOSSIPER_SECRET_FILE")
-        guide.run("> other")
-        guide.run("--secret-file other", status=1)
+        guide.execute("(gossiper secret > other-secret)")
+        guide.run("other-secret", status=None)
+        join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seed 10.0.0.1:7000"
+        assert guide.execute(f"{join} --secret-file other-secret")[0] == 1
         (warning,) = find_code_blocks(PAGE, "text")
         eventually(lambda: guide.substitute(warning) in first_log.read_text(), "the seed has logged it", WAIT_SECONDS)
 
 
 def test_node_without_a_secret_does_not_listen_beyond_loopback(guide: PageRunner) -> None:
-    guide.run("--listen 10.0.0.9", exact=True, status=2)
+    guide.run("--listen 10.0.0.9", exact=True, status=1)
 
 
 def test_client_certificate_works_until_it_is_denied(guide: PageRunner, eventually: Callable[..., None]) -> None:
@@ -83,7 +85,7 @@ def test_client_certificate_works_until_it_is_denied(guide: PageRunner, eventual
         assert guide.execute("nodetool -h 10.0.0.1 --tls tls/alice status")[0] == 0
         assert guide.execute("nodetool -h 10.0.0.1 --tls tls/website status")[0] != 0
         guide.run("deny.txt")
-        guide.run("--tls tls/website", status=None, retry=True)
+        guide.run("--tls tls/website", status=1, retry=True)
 
 
 def test_role_mapping_is_valid() -> None:

@@ -15,6 +15,7 @@ from page_runner import OpenPage, wait_for_output
 from pages import assert_output_matches, find_commands, find_files, find_sessions
 
 from gossiper import Gossiper
+from peerkit.tls.secret import generate_secret
 
 pytestmark = pytest.mark.slow
 
@@ -86,10 +87,13 @@ def test_agent_receives_the_event(open_page: OpenPage, eventually: Callable[...,
     eventually(has_received_event, "the agent has received the event")
 
 
-def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    secret_file = tmp_path / "secret"
+    secret_file.write_text(generate_secret())
     for line in find_commands(PAGE):
         if line.startswith("export "):
-            monkeypatch.setenv(*line.removeprefix("export ").split("="))
+            monkeypatch.setenv(*line.removeprefix("export ").replace("/etc/shop/secret", str(secret_file)).split("="))
     config = Gossiper("shop").config  # It is never started, so nothing is sent to these addresses.
     assert config.listen in config.seeds
     assert len(config.seeds) == 2
+    assert config.secret_file == secret_file
