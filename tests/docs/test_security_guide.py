@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import pytest
 from page_runner import WAIT_SECONDS, OpenPage, PageRunner
-from pages import find_code_blocks
+from pages import assert_output_matches, find_code_blocks
 
 from gossiper import AsyncGossiper, GossipConfig
 
@@ -64,7 +64,9 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(
 
         monkeypatch.delenv("GOSSIPER_SECRET_FILE")
         guide.execute("(gossiper secret > other-secret)")
-        guide.run("other-secret", status=None)
+        command, documented = guide.take("other-secret")
+        # The parentheses start a real process, whose output also has the warnings that pytest would capture.
+        assert_output_matches(documented, guide.execute(f"({command})")[1])
         join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seed 10.0.0.1:7000"
         assert guide.execute(f"{join} --secret-file other-secret")[0] == 1
         (warning,) = find_code_blocks(PAGE, "text")
