@@ -50,7 +50,7 @@ from peerkit.rpc.admission import require_tls
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
-from peerkit.tls.preflight import PlaintextPeerError, PreflightError, verify_server
+from peerkit.tls.preflight import HandshakeError, PlaintextPeerError, PreflightError, verify_server, warn_about_mismatch
 from peerkit.tracing import span
 
 #: How long to wait for an overlapping repair on this node, such as a scheduled one. Most repairs take less than a
@@ -466,6 +466,8 @@ async def _check_local_port(tls: Tls, endpoint: str) -> None:
             "or set `plaintext` to accept anyone"
         )
         raise ConfigError([f"{endpoint} is a plaintext port; {advice}"]) from None
+    except HandshakeError as error:
+        warn_about_mismatch(endpoint, error)
     except PreflightError:
         pass  # The server may not have been started yet.
 

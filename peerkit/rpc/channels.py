@@ -44,6 +44,7 @@ from peerkit.tls.preflight import (
     pin_without_preflight,
     should_retry,
     verify_server,
+    warn_about_mismatch,
 )
 
 # Otherwise the C core writes a line to standard error for every connection that closes abruptly.
@@ -420,6 +421,8 @@ class Channels:
         try:
             pin = await verify_server(tls, endpoint, seconds, aliases=aliases, failed_pin=failed_pin)
         except PreflightError as error:
+            if isinstance(error, HandshakeError):
+                warn_about_mismatch(endpoint, error)
             return error  # asyncio would log an exception if all callers have given up.
         return self._open_link(endpoint, pin)
 

@@ -116,6 +116,11 @@ def should_retry(pin: Pin, code: grpc.StatusCode, details: str, attempt: int) ->
     return attempt == 0 or (attempt + 1 < ATTEMPTS_MAX and "CERTIFICATE_VERIFY_FAILED" in details)
 
 
+def warn_about_mismatch(endpoint: str, error: HandshakeError) -> None:
+    """Log a failed handshake. Blocking clients do not, because a command would then print the same reason twice."""
+    _log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, error)
+
+
 async def verify_server(
     tls: Tls, endpoint: str, timeout_seconds: float, *, aliases: Sequence[str] = (), failed_pin: Pin | None = None
 ) -> Pin:
@@ -134,7 +139,7 @@ async def verify_server(
 
     Raises:
         PreflightError: If the server cannot be reached in time, or is not acceptable.
-    """  # noqa: DOC501 - the subclasses of PreflightError
+    """
     material = tls.material
     host, _, port_text = endpoint.rpartition(":")
     handshake = _Handshake(tls, (host.strip("[]").removesuffix("."), *aliases))
@@ -149,9 +154,6 @@ async def verify_server(
                     certificates.append(await handshake.run(address, port))
     except TimeoutError:
         raise PreflightError(f"the TLS handshake timed out after {timeout_seconds:g} s") from None
-    except HandshakeError as error:
-        _log_limiter.log(logger, logging.WARNING, endpoint, "cannot connect to %s: %s", endpoint, error)
-        raise
     if pin := pin_without_preflight(tls, endpoint):
         return pin
     if failed_pin is not None and failed_pin.is_current(tls):
