@@ -101,7 +101,7 @@ LEADING_METHODS: Final = {
 }
 #: A pattern for the members of each public class that only other parts of this project use. The reference omits them.
 INTERNAL_MEMBERS: Final = {
-    "GossipConfig": "is_tls_optional|interval_ms|exchange_timeout_seconds",
+    "GossipConfig": "interval_ms|exchange_timeout_seconds",
     "MemoryNetwork": "serve|is_serving|call|subscribe|stream",
     "RepairAdmin": r"[A-Z]\w+",
     "RepairScheduler": "annotate|refresh|status|pause|resume",
