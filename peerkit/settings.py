@@ -21,6 +21,8 @@ from typing import Any, Final, TypeVar
 _DISPLAY_LENGTH_MAX: Final = 60
 #: The minimum similarity (0 to 1) of a suggested key. Below it, a shared suffix such as ``_seconds`` could match.
 _SUGGESTION_SIMILARITY_MIN: Final = 0.8
+#: A word that is as long as a secret.
+_LONG_WORD_PATTERN: Final = re.compile(r"[A-Za-z0-9]{32,}")
 
 _T = TypeVar("_T")
 
@@ -115,7 +117,7 @@ def build(
     else:
         if not problems:
             return instance
-    prefixes = {key: f"{source}: {key if key.isprintable() else repr(key)}" for key, _problem in keyed_problems}
+    prefixes = {key: f"{source}: {hide_secrets(key if key.isprintable() else repr(key))}" for key, _ in keyed_problems}
     prefixes |= origins or {}
     raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems], problems)
 
@@ -157,6 +159,11 @@ def find_type_errors(settings: object) -> list[str]:
                 f"{field.name}: must be {_describe_types(field_types)}, got {_format_setting(field, value)}"
             )
     return problems
+
+
+def hide_secrets(text: str) -> str:
+    """Replace long words of both letters and digits, so that an error does not show a secret in the wrong setting."""
+    return _LONG_WORD_PATTERN.sub(lambda word: word[0] if word[0].isalpha() or word[0].isdigit() else "<hidden>", text)
 
 
 def _describe_unknown_key(key: str, fields: Mapping[str, object]) -> str:
@@ -264,6 +271,6 @@ def _format_setting(field: dataclasses.Field[Any], value: object) -> str:
     """Return ``value`` for an error message. A field without a ``repr`` is a secret, so only its type is shown."""
     if not field.repr:
         return type(value).__name__
-    text = str(value).lower() if isinstance(value, bool) else repr(value)
+    text = str(value).lower() if isinstance(value, bool) else hide_secrets(repr(value))
     note = " (a lone surrogate is not valid Unicode)" if re.search(r"\\ud[89a-f]", text) else ""
     return (text if len(text) <= _DISPLAY_LENGTH_MAX else text[:_DISPLAY_LENGTH_MAX] + "...") + note

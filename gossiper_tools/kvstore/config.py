@@ -149,8 +149,13 @@ class KvStoreConfig:
         repr=False,
         metadata={"metavar": "", "help": "The output of `gossiper secret`. Only available in the file."},
     )
-    secret_file: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field
-        None, "FILE", "File with the output of `gossiper secret`. Default: $GOSSIPER_SECRET, or private to this user."
+    secret_file: Path | None = field(
+        default=None,
+        repr=False,
+        metadata={
+            "metavar": "FILE",
+            "help": "File with the output of `gossiper secret`. Default: $GOSSIPER_SECRET, or private to this user.",
+        },
     )
     plaintext: bool = _setting(False, "", "Let anyone read and write all rows, without encryption.")
     tls: Path | None = _setting(  # noqa: RUF009 - returns a dataclass field

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from peerkit.settings import find_type_errors
+from peerkit.settings import find_type_errors, hide_secrets
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import find_role_errors
 from peerkit.tls.secret import parse_secrets, read_secrets
@@ -26,7 +26,7 @@ class SecuritySettings:
     """The settings that choose the credentials. The classes that inherit or accept them describe them for users."""
 
     secret: str | tuple[str, ...] | None = field(default=None, repr=False)
-    secret_file: Path | None = None
+    secret_file: Path | None = field(default=None, repr=False)  # It may be given the secret by mistake.
     tls: Path | None = None
     tls_roles: tuple[str, ...] = ()
     plaintext: bool = False
@@ -39,7 +39,8 @@ def copy_security_settings(source: object) -> dict[str, Any]:
 
 def find_security_errors(settings: SecuritySettings, cluster: str | None = None) -> list[str]:
     """Return a ``key: problem`` message for each error that can be found without reading a file."""
-    errors = find_role_errors(settings.tls_roles, has_tls=settings.tls is not None, cluster=cluster)
+    role_errors = find_role_errors(settings.tls_roles, has_tls=settings.tls is not None, cluster=cluster)
+    errors = [hide_secrets(error) for error in role_errors]
     first_choice, *other_choices = list_choices(settings) or [""]
     errors += [f"{name}: cannot be combined with {first_choice}; set only one of them" for name in other_choices]
     if settings.secret is not None:
@@ -84,7 +85,7 @@ def load_credentials(settings: SecuritySettings) -> Tls | None:
         try:
             return load_certificate_tls(Path(settings.tls).absolute(), tuple(settings.tls_roles))
         except TlsError as error:
-            raise TlsError(f"tls: {error}") from None
+            raise TlsError(hide_secrets(f"tls: {error}")) from None
     return None if settings.plaintext else load_user_tls()
 
 
