@@ -43,7 +43,6 @@ from peerkit.rpc.channels import (
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
 from peerkit.tls.notices import Notices
-from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512
@@ -322,10 +321,7 @@ class GrpcTransport:
                 f"cannot connect to {peer}: {error.cause}", reason="refused", retriable=False
             ) from None
         except grpc.aio.AioRpcError as error:
-            details = error.details() or ""
-            if self._tls is None and details.startswith(CONNECT_FAILURE_PREFIX) and "Socket closed" in details:
-                details += "; this node has `plaintext` set, but the peer may require a secret"
-            raise _make_transport_error(peer, error.code(), details) from None
+            raise _make_transport_error(peer, error.code(), error.details() or "") from None
         except (asyncio.CancelledError, grpc.aio.UsageError):
             if self._running or is_cancelling():
                 raise

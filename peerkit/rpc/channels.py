@@ -41,6 +41,7 @@ from peerkit.tls.preflight import (
     HandshakeError,
     Pin,
     PreflightError,
+    check_plaintext_server,
     pin_without_preflight,
     should_retry,
     verify_server,
@@ -343,6 +344,8 @@ class Channels:
                 if is_retried or error.code() in forget_on:
                     self._retire(link)
                 self._release(link)
+                if link.pin is None:
+                    await _check_for_tls(endpoint, error, deadline)
                 if not is_retried:
                     raise
                 attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
@@ -450,6 +453,21 @@ class Channels:
         task = asyncio.create_task(close())
         self._close_tasks.add(task)
         task.add_done_callback(self._close_tasks.discard)
+
+
+async def _check_for_tls(endpoint: str, error: grpc.aio.AioRpcError, deadline: float) -> None:
+    """Explain a failed plaintext call, which a starting node would otherwise repeat until its timeout.
+
+    Raises:
+        UntrustedPeerError: If the server closed the connection because it uses TLS.
+    """
+    details = error.details() or ""
+    if details.startswith(CONNECT_FAILURE_PREFIX) and ("Socket closed" in details or "reset by peer" in details):
+        try:
+            await check_plaintext_server(endpoint, deadline - time.monotonic())
+        except HandshakeError as cause:
+            warn_about_mismatch(endpoint, cause)
+            raise UntrustedPeerError(cause) from None
 
 
 def _make_rpc_error(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:

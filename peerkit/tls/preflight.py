@@ -30,7 +30,7 @@ from typing import Final
 import grpc
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.tls.credentials import Tls
+from peerkit.tls.credentials import Tls, create_ssl_context
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.secret import MEMBER_NAME, KeyMaterial
@@ -161,6 +161,27 @@ async def verify_server(
     address = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     server_name = tls.choose_server_name(certificate, handshake.hosts)
     return Pin(material, address, server_name, tuple(dict.fromkeys(certificates)), attempt)
+
+
+async def check_plaintext_server(endpoint: str, timeout_seconds: float) -> None:
+    """Find out whether a server has closed a plaintext connection because it uses TLS. No data is sent to it.
+
+    Raises:
+        HandshakeError: If it uses TLS.
+    """
+    host, _, port = endpoint.rpartition(":")
+    context = create_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_mode = ssl.CERT_NONE
+    try:
+        async with asyncio.timeout(timeout_seconds):
+            _, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context)
+    except OSError:
+        return  # The server may be stopping, or overloaded.
+    server = writer.get_extra_info("peername")
+    writer.transport.abort()
+    if server is not None:
+        message = "the peer uses TLS, not plaintext; both sides need a secret, or both must set `plaintext`"
+        raise HandshakeError(message, server[:2])
 
 
 async def _resolve(host: str, port_text: str) -> tuple[list[str], int]:
