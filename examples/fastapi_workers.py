@@ -22,7 +22,7 @@ from gossiper import AsyncGossiper
 
 gossiper = AsyncGossiper("shop", metadata={"role": "counter"})
 # Workers call each other on their gossip ports, which accept only the holders of the cluster's credentials.
-channels = Channels(gossiper.config.credentials())
+channels = Channels(gossiper.credentials)
 counts: Counter[bytes] = Counter()
 
 

@@ -19,7 +19,7 @@ from antientropy import Channels
 from gossiper import AsyncGossiper
 
 gossiper = AsyncGossiper("llm")
-channels = Channels(gossiper.config.credentials())
+channels = Channels(gossiper.credentials)
 
 
 @asynccontextmanager

@@ -97,7 +97,7 @@ class Coordinator:
 
     def __init__(self, node: ShardedNode) -> None:
         self.node = node
-        self._channels = Channels(node.gossiper.config.credentials())  # It verifies each peer.
+        self._channels = Channels(node.gossiper.credentials)  # It verifies each peer.
 
     async def write(self, row: Row) -> None:
         check_row(row)

@@ -91,7 +91,7 @@ __all__ = [
 
 _PUBLIC_NAME_MODULES = (
     *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs", "explain.text"),
-    *("core.application_states", "core.events", "core.messages", "core.owners", "core.identity.removal"),
+    *("core.application_states", "core.events", "core.messages", "core.owners"),
 )
 
 

@@ -138,9 +138,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
-        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(
-            self, require_operator(server, self._node.config.credentials())
-        )
+        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, require_operator(server, self._node.credentials))
 
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
         """Await ``work`` and return its result. Abort the RPC with the matching status code on an expected error."""

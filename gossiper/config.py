@@ -20,7 +20,7 @@ from gossiper.version import __version__
 from peerkit.host_names import check_host_patterns
 from peerkit.settings import SettingsError, build_from_environment, find_type_errors
 from peerkit.tls.errors import TlsError
-from peerkit.tls.settings import SecuritySettings, find_security_errors, load_credentials
+from peerkit.tls.settings import SECURITY_KEYS, SecuritySettings, find_security_errors, load_credentials
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -56,9 +56,9 @@ _SETTING_RANGES: Final = {
 class GossipConfig(SecuritySettings):
     """The settings of one node. Only ``cluster_name`` and ``listen`` are required. All durations are in seconds.
 
-    Set at most one of ``secret``, ``secret_file``, ``tls`` and ``plaintext``. If none is set, ``GOSSIPER_SECRET``,
-    ``GOSSIPER_SECRET_FILE`` or ``GOSSIPER_PLAINTEXT`` applies. Without those too, the cluster is private to the current
-    user, and the node can listen only on loopback.
+    Set at most one of ``secret``, ``secret_file``, ``tls`` and ``plaintext``. If none is set, their variables apply,
+    such as ``GOSSIPER_SECRET``. Without those too, the cluster is private to the current user, and the node can listen
+    only on loopback.
 
     Args:
         cluster_name: The name of the cluster. Nodes with a different name are rejected. Use a unique name for each
@@ -271,10 +271,10 @@ class GossipConfig(SecuritySettings):
         ]
 
     def credentials(self) -> Tls | None:
-        """Load the node's credentials, for the application's own calls between members.
+        """Load the credentials from the files and variables as they are now. ``Gossiper.credentials`` has a node's own.
 
         Returns:
-            The credentials, which ``antientropy.Channels`` accepts, or None for plaintext.
+            The credentials, or None for plaintext.
 
         Raises:
             ConfigError: The secret or the certificate is missing or invalid.
@@ -307,7 +307,8 @@ class GossipConfig(SecuritySettings):
         ``GOSSIPER_METADATA=role=web,zone=a``.
 
         Args:
-            **settings: Values for the settings that the environment does not define.
+            **settings: Values for the settings that the environment does not define. Credentials that are given here
+                take precedence over the environment, as they do everywhere.
 
         Returns:
             The validated configuration.
@@ -315,8 +316,11 @@ class GossipConfig(SecuritySettings):
         Raises:
             ConfigError: A setting is invalid, or a ``GOSSIPER_`` variable does not correspond to any setting.
         """
+        # Otherwise the same arguments would give a node and its clients different secrets.
+        has_credentials = any(settings.get(key) not in (None, False, ()) for key in SECURITY_KEYS)
+        ignored_keys = SECURITY_KEYS if has_credentials else ()
         try:
-            return build_from_environment(cls, settings, "GOSSIPER_")
+            return build_from_environment(cls, settings, "GOSSIPER_", is_read=lambda key: key not in ignored_keys)
         except SettingsError as error:
             error_type = ConfigError if error.mistyped_keys.isdisjoint(settings) else ConfigTypeError
             raise error_type(error.problems) from None

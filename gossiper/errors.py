@@ -58,6 +58,8 @@ class SeedError(GossipError):
 
 #: The ``TransportError.reason`` used when the peer's host is reachable but nothing is listening on the port.
 CONNECTION_REFUSED: Final = "connection_refused"
+#: The ``TransportError.reason`` used when the secrets or certificates of the two sides do not match.
+UNTRUSTED: Final = "untrusted"
 
 
 class TransportError(GossipError):
@@ -80,7 +82,7 @@ class PeerProtocolError(GossipError):
 
     Args:
         reason: The reason code, which is also used as a metric label. It is one of ``malformed``, ``too_large``,
-            ``cluster_mismatch``, ``protocol_version``, ``own_endpoint``, ``wrong_receiver``, ``wrong_sender``,
+            ``cluster_mismatch``, ``protocol_version``, ``own_endpoint``, ``wrong_receiver``,
             ``invalid_field``, ``invalid_generation``, ``invalid_heartbeat``, ``not_allowed``, ``not_running`` and
             ``came_back``.
         detail: A human-readable description of the problem.

@@ -9,7 +9,7 @@
 ``srv:_gossip._tcp.app``   every target of the SRV records, resolved to its A and AAAA records, with the record's port
 =========================  ===========================================================================================
 
-With TLS, a seed from DNS needs a certificate for the name that was resolved, because its address may change.
+With ``tls``, a seed from DNS needs a certificate for the name that was resolved, because its address may change.
 
 Each source is reloaded atomically. If a file has an invalid line or a name fails to resolve, the error is logged and
 the source keeps its previous seeds.

@@ -247,8 +247,6 @@ def credential_options(command: _F, *, hidden: bool = False) -> _F:
         click.option(
             "--tls-roles",
             metavar="URI=CLUSTER/ROLE,...",
-            envvar="KVSTORE_TLS_ROLES",
-            show_envvar=True,
             help="Roles of foreign SPIFFE ids.",
             **common,
         ),
@@ -256,8 +254,6 @@ def credential_options(command: _F, *, hidden: bool = False) -> _F:
             "--tls",
             type=click.Path(path_type=Path, exists=True, file_okay=False),
             metavar="DIR",
-            envvar="KVSTORE_TLS",
-            show_envvar=True,
             help="Directory from `gossiper tls client`.",
             **common,
         ),
@@ -271,11 +267,8 @@ def credential_options(command: _F, *, hidden: bool = False) -> _F:
 
 
 def _store_credential_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
-    options, name = context.meta.setdefault(__name__, {}), str(parameter.name)
-    # A variable must not override an option that preceded the name of the subcommand.
-    is_variable = context.get_parameter_source(name) is click.core.ParameterSource.ENVIRONMENT
-    if value and not (is_variable and name in options):
-        options[name] = (value,) if name == "tls_roles" else value
+    if value:
+        context.meta.setdefault(__name__, {})[parameter.name] = (value,) if parameter.name == "tls_roles" else value
 
 
 def get_credential_options() -> dict[str, Any]:

@@ -122,10 +122,13 @@ def build(
     raise SettingsError([f"{prefixes[key]}: {problem}" for key, problem in keyed_problems], problems)
 
 
-def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: str) -> _T:
+def build_from_environment(
+    cls: type[_T], values: Mapping[str, object], prefix: str, *, is_read: Callable[[str], bool] = lambda _key: True
+) -> _T:
     """Build an instance as :func:`build` does, but let environment variables override ``values``.
 
-    For example, with the prefix ``APP_``, the variable ``APP_LISTEN`` sets the field ``listen``.
+    For example, with the prefix ``APP_``, the variable ``APP_LISTEN`` sets the field ``listen``. Only the variables
+    of the keys for which ``is_read`` returns True are read.
 
     Returns:
         The new instance.
@@ -137,8 +140,8 @@ def build_from_environment(cls: type[_T], values: Mapping[str, object], prefix: 
     overrides: dict[str, object] = {}
     for name, text in os.environ.items():
         # Kubernetes defines *_PORT and *_SERVICE_* variables for every service, and its name may match the prefix.
-        if name.startswith(prefix) and "_PORT" not in name and "_SERVICE_" not in name:
-            key = name.removeprefix(prefix).lower()
+        key = name.removeprefix(prefix).lower()
+        if name.startswith(prefix) and "_PORT" not in name and "_SERVICE_" not in name and is_read(key):
             overrides[key] = text
             with suppress(ValueError, KeyError):  # On failure, build() rejects the raw string.
                 overrides[key] = _get_field_types(hints[key])[0].parse(text)

@@ -79,7 +79,7 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
-        tls = self._node.gossiper.config.credentials()
+        tls = self._node.gossiper.credentials
         admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, require_operator(server, tls))
 
     @asynccontextmanager

@@ -53,7 +53,7 @@ class ReplicaNode:
     join and leave, use the subclass :class:`~antientropy.ShardedNode`.
 
     The node starts and stops the gossiper. Repair shares the gossiper's port, and every listener uses the gossiper's
-    TLS settings. Use the node as an async context manager, and close the store afterward. It can be started only once.
+    credentials. Use the node as an async context manager, and close the store afterward. It can be started only once.
 
     Args:
         gossiper: A gossiper that has not been started.
@@ -83,7 +83,7 @@ class ReplicaNode:
         web_address: The address of the status page once the node has started, or None.
 
     Raises:
-        ConfigError: ``config`` has TLS settings that differ from the gossiper's.
+        ConfigError: ``config`` has credentials that differ from the gossiper's.
 
     Example:
         >>> import asyncio
@@ -132,6 +132,7 @@ class ReplicaNode:
             transport=transport,
             random=random,
             clock=clock,
+            get_credentials=lambda: gossiper.credentials,
         )
         self.scheduler: Final = RepairScheduler(self.repair_service, schedule)
         self.admin_address: str | None = None
@@ -204,8 +205,8 @@ class ReplicaNode:
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
 
         Args:
-            server: A server that has not been started yet. With ``tls``, the services require an operator's
-                certificate. Without it, make sure that only operators can reach the server.
+            server: A server that has not been started yet. The services require the secret or an operator's
+                certificate. With ``plaintext``, make sure that only operators can reach the server.
         """
         GossipAdmin(self.gossiper, self._application).register(server)
         RepairAdmin(self.repair_service, self.scheduler).register(server)
@@ -232,7 +233,7 @@ class ReplicaNode:
 
     async def _serve_admin(self, address: str) -> str:
         config = self.gossiper.config
-        tls, host = config.credentials(), address.rpartition(":")[0].strip("[]")
+        tls, host = self.gossiper.credentials, address.rpartition(":")[0].strip("[]")
         if tls is None and host and not is_loopback(host):
             logger.warning(
                 "listen_admin is %s in plaintext, so anyone who can connect can administer this node; set a secret, or "
@@ -266,9 +267,8 @@ class ReplicaNode:
 
 
 def _inherit_settings(config: RepairConfig | None, gossiper: AsyncGossiper) -> RepairConfig:
-    """Return ``config`` with the gossiper's credentials, and with its data directory unless ``config`` has one."""
+    """Return ``config`` with the gossiper's data directory unless it has one. It must not choose other credentials."""
     config, gossip = RepairConfig() if config is None else config, gossiper.config
-    security_settings = copy_security_settings(gossip)
-    if list_choices(config) and copy_security_settings(config) != security_settings:
+    if list_choices(config) and copy_security_settings(config) != copy_security_settings(gossip):
         raise ConfigError([f"{list_choices(config)[0]} must be set on the gossiper, because repair shares its port"])
-    return replace(config, **security_settings, data_dir=config.data_dir or gossip.data_dir)
+    return replace(config, data_dir=config.data_dir or gossip.data_dir)

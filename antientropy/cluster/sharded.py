@@ -85,7 +85,7 @@ class ShardedNode(ReplicaNode):
         clock: A function that returns the current time in seconds since the epoch.
 
     Raises:
-        ConfigError: ``replication_factor`` is out of range, or ``config`` has different TLS settings than the gossiper.
+        ConfigError: ``replication_factor`` is out of range, or ``config`` has different credentials than the gossiper.
 
     Example:
         >>> import asyncio
@@ -263,8 +263,8 @@ class ShardedNode(ReplicaNode):
         """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
 
         Args:
-            server: A server that has not been started yet. With ``tls``, the services require an operator's
-                certificate. Without it, make sure that only operators can reach the server.
+            server: A server that has not been started yet. The services require the secret or an operator's
+                certificate. With ``plaintext``, make sure that only operators can reach the server.
         """
         ShardedGossipAdmin(self, self._application).register(server)
         ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)

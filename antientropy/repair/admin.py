@@ -74,8 +74,8 @@ def _raise_unreachable() -> NoReturn:
 class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """The gRPC service through which ``nodetool`` controls a :class:`RepairService`.
 
-    If the service has ``tls``, every call over the network needs an operator's certificate, even while TLS is optional.
-    Otherwise, register it on a server that only operators can reach, and not on the server that peers use.
+    Every call over the network needs the secret or an operator's certificate.
+    With ``plaintext``, register it on a server that only operators can reach, and not on the server that peers use.
 
     Args:
         service: The repair service to administer.
@@ -83,18 +83,18 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
 
     Example:
         >>> import asyncio
-        >>> from antientropy import FixedMembership, MemoryRowStore, RepairAdmin, RepairService, new_server
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairAdmin, RepairService, listen, new_server
         >>> async def main():
         ...     membership = FixedMembership("127.0.0.1:7100", [])
         ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
         ...         server = new_server(calls_max=100)
-        ...         port = server.add_insecure_port("127.0.0.1:0")
+        ...         address = await listen(server, "0", service.credentials)  # a Unix socket
         ...         RepairAdmin(service).register(server)
         ...         await server.start()
-        ...         print(f"nodetool can connect to port {port}")
+        ...         print(f"nodetool can connect to {address}")
         ...         await server.stop(None)
         >>> asyncio.run(main())
-        nodetool can connect to port ...
+        nodetool can connect to unix:...
     """
 
     def __init__(self, service: RepairService, scheduler: RepairScheduler | None = None) -> None:
@@ -109,7 +109,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             server: A server that has not been started yet.
         """
         admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(
-            self, require_operator(server, self._service.config.credentials())
+            self, require_operator(server, self._service.credentials)
         )
 
     async def DescribeReplica(  # noqa: N802 - the name is defined by the gRPC service

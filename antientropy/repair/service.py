@@ -16,6 +16,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from itertools import pairwise
 from random import Random
 from types import TracebackType
@@ -75,6 +76,8 @@ class RepairService:
         transport: A replacement for the gRPC transport, for tests.
         random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
+        get_credentials: A function that returns the credentials of a gossiper whose port this service shares. By
+            default, they are loaded from ``config``.
 
     Attributes:
         config: The settings.
@@ -118,14 +121,16 @@ class RepairService:
         transport: PeerTransport | None = None,
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
+        get_credentials: Callable[[], Tls | None] | None = None,
     ) -> None:
         self.config: Final = RepairConfig() if config is None else config
         self._replicas = {
             keyspace: store if isinstance(store, Replica) else Replica(store) for keyspace, store in stores.items()
         }
         self.membership: Final = membership
-        self._tls = self.config.credentials() if transport is None else None
-        self.transport: Final = GrpcPeerTransport(self._tls) if transport is None else transport
+        self._get_credentials = get_credentials or self.config.credentials
+        self._checks_port = transport is None
+        self.transport: Final = GrpcPeerTransport(self.credentials) if transport is None else transport
         self.random: Final = Random() if random is None else random  # noqa: S311 - used only for jitter and IDs
         self.clock: Final = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
@@ -161,6 +166,11 @@ class RepairService:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_started = False
 
+    @cached_property
+    def credentials(self) -> Tls | None:
+        """The credentials of this service for :func:`new_server` and :func:`listen`, or None for plaintext."""
+        return self._get_credentials()
+
     # --- lifecycle ---
 
     def register(self, server: grpc.aio.Server) -> None:
@@ -172,7 +182,7 @@ class RepairService:
             server: A server that has not been started yet. Create it with :func:`new_server`, which also protects it
                 against malformed requests.
         """
-        register(require_tls(server, self._tls or self.config.credentials(), (NODE,)), self.peer_service)
+        register(require_tls(server, self.credentials, (NODE,)), self.peer_service)
 
     async def start(self) -> None:
         """Load the repair history and start the background tasks, so that repairs can run. This is idempotent.
@@ -182,8 +192,8 @@ class RepairService:
         """
         if self._is_started:
             return
-        if self._tls is not None:
-            await _check_local_port(self._tls, self.membership.local_endpoint)
+        if self._checks_port and self.credentials is not None:
+            await _check_local_port(self.credentials, self.membership.local_endpoint)
         self._is_started = True
         await in_thread(self._executor, self._history.load)
         await self._maintenance.start()
@@ -462,7 +472,7 @@ async def _check_local_port(tls: Tls, endpoint: str) -> None:
         raise ConfigError([str(error)]) from None
     except PlaintextPeerError:
         advice = (
-            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = config.credentials(), "
+            "use new_server(..., tls=tls) and `await listen(server, endpoint, tls)`, with tls = service.credentials, "
             "or set `plaintext` to accept anyone"
         )
         raise ConfigError([f"{endpoint} is a plaintext port; {advice}"]) from None

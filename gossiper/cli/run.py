@@ -88,7 +88,7 @@ async def _serve_admin(member: AsyncGossiper, endpoint: str | None) -> AsyncIter
     if endpoint is None:
         yield None
         return
-    tls = member.config.credentials()
+    tls = member.credentials
     if tls is None and not is_port(endpoint) and not is_loopback(parse_endpoint(endpoint)[0]):
         logger.warning(
             "--admin %s is reachable from other machines, so anyone there can remove nodes without authentication; "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,7 +28,7 @@ _out_option = click.option(
     help="Output directory for ca.crt, tls.crt and tls.key.  [default: a subdirectory of the CA directory]",
 )
 _days_option = click.option(
-    "--days", type=click.FloatRange(min=0), default=365, show_default=True, help="Validity period in days."
+    "--days", type=click.FloatRange(0, 3650), default=365, show_default=True, help="Validity period in days."
 )
 
 
@@ -72,18 +71,17 @@ def init(*, cluster_name: str, renew: bool, authority: Path, output: str) -> Non
         "gossiper tls node 10.0.0.1",
         "gossiper tls node db-1.shop.internal 10.0.0.1",
         "gossiper tls node '*.shop.internal'  # shared by many nodes",
-        "gossiper tls node 10.0.0.1 --new     # if its URI is denied",
+        "gossiper tls node 10.0.0.1 --name db-1",
     )
 )
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--new", is_flag=True, help="Create a new identity instead of renewing the one in the output directory.")
+@click.option("--name", default="", metavar="NAME", help="Name in the URI.  [default: the current name, or a new one]")
 @_authority_option
 @_out_option
 @_days_option
 @output_option
-def node(*, hosts: tuple[str, ...], new: bool, authority: Path, out: Path | None, **options: Any) -> None:
+def node(*, hosts: tuple[str, ...], name: str, authority: Path, out: Path | None, **options: Any) -> None:
     """Issue a certificate for the nodes that are reachable at HOST."""
-    name = str(uuid.uuid4()) if new else ""
     _issue(authority, out or authority / hosts[0].replace("*", "wildcard"), "node", name=name, hosts=hosts, **options)
 
 

@@ -39,7 +39,7 @@ from gossiper.core.application_states import (
     parse_status,
 )
 from gossiper.core.diagnostics import Diagnostics
-from gossiper.core.dissemination.handover import Handover, Push
+from gossiper.core.dissemination.handover import ABSENT_REASONS, Handover, Push
 from gossiper.core.dissemination.recipients import Recipients
 from gossiper.core.dissemination.rumours import FANOUT, TIMER_TOLERANCE_SECONDS, Rumours
 from gossiper.core.dissemination.user_events import UserEvents
@@ -641,6 +641,7 @@ class GossipEngine:
                 failure_effects = self._handle_send_failure(SendFailed(peer, request, error.reason))
                 return [Warn(f"{peer} {error.reason}", f"rejected a reply from {peer}: {error}"), *failure_effects]
         self._participation.record_reply(peer)
+        self.schedule.silent_seeds.pop(peer, None)
         match request, reply:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
                 fraction = event.deadline_fraction * self.schedule.get_deadline_factor(peer)
@@ -702,6 +703,8 @@ class GossipEngine:
         slot = self.state.table.find_slot(peer)
         if isinstance(request, Push):
             self.handover.handle_send_failure(peer, request, reason)
+        if reason in ABSENT_REASONS:
+            self.schedule.silent_seeds.pop(peer, None)
         effects = self._diagnostics.record_failure(peer, request, reason)
         match request:
             case EchoRequest(_, generation) if slot is not None:

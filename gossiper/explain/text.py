@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from gossiper.core.messages import Liveness, Opinion
-from gossiper.errors import CONNECTION_REFUSED
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.explain.explanation import Explanation, HistoryEntry, Reason, SuspicionLevel
 
 WIDTH_MAX: Final = 100
@@ -78,6 +78,7 @@ _DIAGNOSIS_BY_ERROR: Final = {
     ),
     "deadline": _NO_RESPONSE_DIAGNOSIS,
     "timed out": ("its host is not responding", "Check that the host is powered on and reachable."),
+    UNTRUSTED: ("cannot connect: {}", "Compare the secrets or certificates of the two nodes."),
     "certificate": ("cannot connect: {}", ""),
     ": ": ("cannot connect: {}", "Check its host and the network."),
     "": _NO_RESPONSE_DIAGNOSIS,

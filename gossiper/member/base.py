@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.effects import (
@@ -31,6 +31,9 @@ from gossiper.member.reports import (
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription, Watch
 from gossiper.version import __version__
+
+if TYPE_CHECKING:
+    from peerkit.tls.credentials import Tls
 
 T = TypeVar("T")
 
@@ -80,6 +83,11 @@ class GossiperBase:
         return (
             "the application is not accepting requests" if local_view.get(ApplicationState.RPC_READY) == "false" else ""
         )
+
+    @property
+    def credentials(self) -> Tls | None:
+        """The credentials of this node for ``antientropy.Channels`` and ``new_server``, or None for plaintext."""
+        return self._runner.credentials
 
     @property
     def endpoint(self) -> str:

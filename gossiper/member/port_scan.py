@@ -37,6 +37,8 @@ class PortScan:
         shadow.config = replace(shadow.config, waits_for_first_seed=bool(self._seeds))
         self._slots = asyncio.Semaphore(CALLS_IN_FLIGHT_MAX)
         self._pending_peers: set[str] = set()
+        self.skipped_seeds: list[str] = []
+        """The seeds that accepted a connection but did not reply."""
 
     async def call(self, peer: str, query: Callable[[], Awaitable[None]]) -> None:
         """Run ``query``, which calls ``peer``, when it is its turn, unless the call has become unnecessary."""
@@ -57,8 +59,10 @@ class PortScan:
 
     async def _query(self, peer: str, query: Callable[[], Awaitable[None]]) -> None:
         await query()
-        # No network lies between the two, so a port that does not reply in this protocol belongs to another program.
+        # No network lies between the two, so a port that does not reply in this protocol belongs to another program, or
+        # to a member that is stalled. The start waits for neither, and the engine keeps calling them.
         error = self._shadow.get_failure(peer)
         if error is not None and error.retriable and error.reason in ("deadline", "unavailable"):
-            logger.warning("skipping seed %s, which seems to be another program: %s", peer, error)
+            logger.warning("starting without seed %s, which is stalled or belongs to another program: %s", peer, error)
+            self.skipped_seeds.append(peer)
             self._shadow.handle_failure(peer, TransportError(str(error), reason=error.reason, retriable=False))

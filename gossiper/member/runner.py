@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -60,6 +61,7 @@ from gossiper.core.quarantine import round_seen_time
 from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
+    UNTRUSTED,
     DeliveryError,
     GossipError,
     LocalStateError,
@@ -85,6 +87,8 @@ from peerkit.metrics import Sample
 
 if TYPE_CHECKING:
     import grpc.aio
+
+    from peerkit.tls.credentials import Tls
 
 
 logger = get_logger(__name__)
@@ -122,7 +126,7 @@ class ProtocolRunner:
         self.config = config
         self.clock = clock
         self.metrics = metrics
-        self.tls = config.credentials() if transport is None else None
+        self.tls = self.credentials if transport is None else None
         """The credentials of the gRPC transport, or None for plaintext and for a transport of a test."""
         if transport is None:
             from gossiper.transport.grpc import GrpcTransport  # noqa: PLC0415 - in-memory users need no gRPC
@@ -178,6 +182,11 @@ class ProtocolRunner:
         self._log_limiter = LogLimiter(lambda: clock().monotonic)
         self._peers_stored_at = 0
         """The Unix time of the last save of the peers, rounded to the hour, or 0 if they need to be saved again."""
+
+    @cached_property
+    def credentials(self) -> Tls | None:
+        """The node's credentials. They are loaded once, so that its services agree even if a file changes."""
+        return self.config.credentials()
 
     @property
     def certificate_error(self) -> str:
@@ -684,7 +693,7 @@ class ProtocolRunner:
             deadline_fraction = (self.clock().monotonic - sent_at) / base_seconds
             event = ReplyReceived(peer, request, reply, deadline_fraction)
         except TransportError as error:
-            if not error.retriable:
+            if not error.retriable and error.reason != UNTRUSTED:  # The transport has logged a mismatch.
                 self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")
             event = SendFailed(peer, request, error.reason)
         except Exception:

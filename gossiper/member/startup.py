@@ -85,6 +85,7 @@ class Startup:
         self._rng = rng
         self.contacted_peers: dict[str, None] = {}
         """The endpoints that the shadow round has called, and to which connections may be open."""
+        self._skipped_seeds: list[str] = []
         self._shadow: ShadowRound | None = None
         self._progress_event = asyncio.Event()
         """An event that is set when a peer replies, a request arrives or the seeds are reloaded."""
@@ -134,6 +135,7 @@ class Startup:
             rng=self._rng,
             now=now,
         )
+        engine.schedule.silent_seeds = dict.fromkeys(self._skipped_seeds)
         restore_departed_members(engine, saved_states)
         previous_generation = _find_previous_generation(identity, verdict, generation)
         has_run_before = identity.generation is not None or bool(verdict.host_id_generation)
@@ -186,6 +188,7 @@ class Startup:
         _update_seeds(shadow, await self._seeds.reload())
         shadow.restart_timers(self._clock())
         scan = PortScan(shadow)
+        self._skipped_seeds = scan.skipped_seeds
         try:
             async with asyncio.TaskGroup() as tasks:
                 pending_tasks = [tasks.create_task(self._reload_seeds(shadow))]

@@ -23,7 +23,7 @@ import grpc.aio
 from gossiper import limits
 from gossiper.core.endpoints import expand_port_range, parse_endpoint
 from gossiper.core.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
-from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
 from gossiper.v1 import gossip_pb2
@@ -317,9 +317,7 @@ class GrpcTransport:
         except UntrustedPeerError as error:
             if self._notices is not None:
                 self._notices.send(*error.cause.server)
-            raise TransportError(
-                f"cannot connect to {peer}: {error.cause}", reason="refused", retriable=False
-            ) from None
+            raise TransportError(str(error.cause), reason=UNTRUSTED, retriable=False) from None
         except grpc.aio.AioRpcError as error:
             raise _make_transport_error(peer, error.code(), error.details() or "") from None
         except (asyncio.CancelledError, grpc.aio.UsageError):

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from antientropy.config import RepairConfig
     from antientropy.core.schedule import SchedulerSettings
     from gossiper import GossipConfig
-    from peerkit.tls.credentials import Tls
 
 #: The default ports, which are the same as Cassandra's.
 PEERS_PORT: Final = 7000
@@ -309,17 +308,6 @@ class KvStoreConfig:
             period_seconds=period_seconds or REPAIR_PERIOD_SECONDS,
             windows=(self.repair_window,) if self.repair_window and period_seconds else (),
         )
-
-    def credentials(self) -> Tls | None:
-        """Load the node's credentials.
-
-        Returns:
-            The credentials, or None for plaintext.
-
-        Raises:
-            ConfigError: The secret or the certificate is missing or invalid.
-        """
-        return self.gossip_config().credentials()
 
 
 def load_config(path: Path | None, options: Mapping[str, Any]) -> KvStoreConfig:

@@ -66,9 +66,9 @@ class Environment:
         gossiper.add_service(replicas.register)
         return gossiper
 
-    def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
+    def create_replica_transport(self, gossiper: AsyncGossiper) -> ReplicaTransport:
         """Create the transport for calls to the ``ReplicaService`` of other nodes."""
-        return ReplicaTransport(config.credentials())
+        return ReplicaTransport(gossiper.credentials)
 
     def create_replica_node(
         self, gossiper: AsyncGossiper, store: RowStore, membership: Membership, **options: Any
@@ -77,12 +77,13 @@ class Environment:
         return ReplicaNode(gossiper, store, membership, clock=self._wall_clock, **options)
 
     async def listen(
-        self, config: KvStoreConfig, register: ServiceRegistrar, on_malformed: OnMalformed
+        self, address: str, gossiper: AsyncGossiper, register: ServiceRegistrar, on_malformed: OnMalformed
     ) -> tuple[str, StopCallback]:
         """Start the gRPC listener for clients.
 
         Args:
-            config: The node's settings, which contain the address to listen on.
+            address: The ``host:port`` to listen on.
+            gossiper: The node's gossiper, whose credentials clients must match.
             register: A function that registers the services to serve.
             on_malformed: Called with the method name whenever a request cannot be parsed.
 
@@ -92,7 +93,7 @@ class Environment:
         Raises:
             StartError: The port is in use, or the address does not belong to this machine.
         """
-        tls = config.credentials()
+        tls = gossiper.credentials
         server = new_server(
             calls_max=CLIENT_RPCS_MAX,
             tls=tls,
@@ -102,8 +103,8 @@ class Environment:
         )
         register(server)
         try:
-            bound_address = await listen(server, canonical_endpoint(config.listen_clients), tls)
+            bound_address = await listen(server, canonical_endpoint(address), tls)
         except ListenError as error:
             raise StartError(f"{error} (see --listen-clients)") from None
         await server.start()
-        return bound_address, partial(stop_server, server, config.gossip_config().shutdown_grace_seconds)
+        return bound_address, partial(stop_server, server, gossiper.config.shutdown_grace_seconds)

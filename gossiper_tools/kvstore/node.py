@@ -175,10 +175,11 @@ class KvStoreNode:
         self._exit_stack.push_async_callback(replica.close)
 
         # Start gossip, repair and the listeners for operators.
-        transport = self._environment.create_replica_transport(config)
+        gossiper = self._create_gossiper(replica, bootstrap)
+        transport = self._environment.create_replica_transport(gossiper)
         self._exit_stack.push_async_callback(transport.close)
         on_joined = partial(self._prepare_serving, bootstrap, replica, transport)
-        replica_node = self._create_replica_node(replica, bootstrap, on_joined)
+        replica_node = self._create_replica_node(gossiper, on_joined)
         self._exit_stack.push_async_callback(replica_node.stop)
         gossiper, repair = self.gossiper, self.repair = replica_node.gossiper, replica_node.repair_service
         try:
@@ -223,10 +224,8 @@ class KvStoreNode:
         self._exit_stack.callback(store.close)
         return store
 
-    def _create_replica_node(
-        self, replica: LocalReplica, bootstrap: Bootstrap, on_joined: Callable[[], Awaitable[None]]
-    ) -> ReplicaNode:
-        config, admin = self.config, self.config.listen_admin
+    def _create_gossiper(self, replica: LocalReplica, bootstrap: Bootstrap) -> AsyncGossiper:
+        config = self.config
         states = {
             ApplicationState.SCHEMA.value: SCHEMA_VERSION,
             ApplicationState.LOAD.value: str(float(self.store.stored_bytes)),
@@ -237,8 +236,12 @@ class KvStoreNode:
         self._replica_service = ReplicaService(
             cluster_name=config.cluster_name, replica=replica, get_members=lambda: self.membership.placement().members
         )
+        return self._environment.create_gossiper(config.gossip_config(metadata=states), self._replica_service)
+
+    def _create_replica_node(self, gossiper: AsyncGossiper, on_joined: Callable[[], Awaitable[None]]) -> ReplicaNode:
+        config, admin = self.config, self.config.listen_admin
         return self._environment.create_replica_node(
-            self._environment.create_gossiper(config.gossip_config(metadata=states), self._replica_service),
+            gossiper,
             self.store,
             self.membership,
             keyspace=KEYSPACE,
@@ -296,7 +299,9 @@ class KvStoreNode:
                 self._service.register(server)
             add_health_and_reflection(server, self.gossiper.not_ready_reason, "kvstore.v1.KeyValueService")
 
-        address, stop = await self._environment.listen(self.config, register, self._count_malformed)
+        address, stop = await self._environment.listen(
+            self.config.listen_clients, self.gossiper, register, self._count_malformed
+        )
         self._exit_stack.push_async_callback(stop)
         return address
 

@@ -74,11 +74,11 @@ def get_peer_host(peer: str) -> str:
     return address.rpartition(":")[0] or peer
 
 
-def _get_caller_certificate(context: Any) -> bytes | None:
-    """Return the DER certificate of the caller, or None if it has none."""
+def _get_caller_chain(context: Any) -> tuple[bytes, ...]:
+    """Return the PEM certificate of the caller and its intermediates, or nothing if it has no certificate."""
     # Do not use peer_identities(), in which a DNS name or a common name looks like a URI.
-    pems = context.auth_context().get("x509_pem_cert")
-    return _decode_pem(pems[0]) if pems else None
+    properties = context.auth_context()
+    return (*properties.get("x509_pem_cert", ()), *properties.get("x509_pem_cert_chain", ()))
 
 
 def _is_owner_socket(context: Any) -> bool:
@@ -96,51 +96,58 @@ def _decode_pem(pem: bytes) -> bytes:
 
 
 class Authorizer:
-    """Checks the credentials of each caller, and ends the calls of one that is denied. Use it in a single event loop.
+    """Checks the credentials of each caller, and ends the calls of one that is shut out. Use it in one event loop.
+
+    A connection may outlive the files, so with certificates its chain is verified for every call.
 
     Args:
         tls: The credentials of this process.
         roles: The roles (``node``, ``client``, ``operator``) that may call.
-        checks_issuer: Whether to verify the caller's chain again, because the server may trust other CAs than ``tls``.
+        checks_issuer: Whether to verify the chain even for a secret, because the server may trust other CAs.
     """
 
     def __init__(self, tls: Tls, roles: Sequence[str], *, checks_issuer: bool = False) -> None:
-        self._checks_issuer = checks_issuer
+        self._checks_issuer = checks_issuer or tls.checks_identities
         self._tls = tls
         self._roles = roles
         self._log_limiter = LogLimiter()
-        self._callers: dict[asyncio.Task[Any], bytes] = {}
-        """The caller's certificate for each call in progress, keyed by the task that handles it."""
+        self._callers: dict[asyncio.Task[Any], tuple[bytes, ...]] = {}
+        """The caller's chain for each call in progress, keyed by the task that handles it."""
         self._is_deny_check_scheduled = False
 
     def wrap(self, behavior: _Behavior) -> _Behavior:
         """Return a coroutine function that runs ``behavior`` only if, and only while, the caller is authorized."""
 
         async def handle_authorized_call(request: Any, context: Any) -> Any:
-            certificate = _get_caller_certificate(context)
-            if certificate is None:
+            chain = _get_caller_chain(context)
+            if not chain:
                 if not _is_owner_socket(context):
                     reason = "this service requires the secret or a client certificate"
                     await self._deny(context, reason, grpc.StatusCode.UNAUTHENTICATED)
                 return await behavior(request, context)
-            if reason := self._tls.find_rejection(certificate, self._roles):
+            if reason := self._find_rejection(chain):
                 await self._deny(context, reason)
-            if self._checks_issuer:
-                await self._check_issuer(context)
             task = cast("asyncio.Task[Any]", asyncio.current_task())
-            self._callers[task] = certificate
+            self._callers[task] = chain
             self._schedule_deny_check()
             try:
                 return await behavior(request, context)
             except asyncio.CancelledError:
                 if task not in self._callers:  # _cancel_denied_calls has removed it.
                     task.uncancel()
-                    await self._deny(context, self._tls.find_rejection(certificate, self._roles))
+                    await self._deny(context, self._find_rejection(chain))
                 raise
             finally:
                 self._callers.pop(task, None)
 
         return handle_authorized_call
+
+    def _find_rejection(self, chain: tuple[bytes, ...]) -> str:
+        reason = self._tls.find_rejection(_decode_pem(chain[0]), self._roles)
+        if reason or not self._checks_issuer:
+            return reason
+        problem, expires_at = _verify_chain(chain, self._tls.material.ca_bundle)
+        return problem or ("a CA above the certificate has expired" if time.time() > expires_at else "")
 
     def _schedule_deny_check(self) -> None:
         if not self._is_deny_check_scheduled and self._callers and self._tls.checks_identities:
@@ -149,17 +156,13 @@ class Authorizer:
 
     def _cancel_denied_calls(self) -> None:
         self._is_deny_check_scheduled = False
-        for task, certificate in list(self._callers.items()):
-            if self._tls.is_denied(certificate):
+        for task, chain in list(self._callers.items()):
+            # Expiry does not end a call, because the caller has usually renewed its certificate since it connected.
+            problem, _ = _verify_chain(chain, self._tls.material.ca_bundle)
+            if problem or self._tls.is_denied(_decode_pem(chain[0])):
                 del self._callers[task]
                 task.cancel()
         self._schedule_deny_check()
-
-    async def _check_issuer(self, context: Any) -> None:
-        properties = context.auth_context()
-        pems = b"".join((*properties["x509_pem_cert"], *properties.get("x509_pem_cert_chain", ())))
-        if reason := _find_issuer_error(pems, self._tls.material.ca_bundle):
-            await self._deny(context, reason)
 
     async def _deny(
         self, context: Any, reason: str, status: grpc.StatusCode = grpc.StatusCode.PERMISSION_DENIED
@@ -207,15 +210,15 @@ class _AuthorizingServer:
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
-def _find_issuer_error(pems: bytes, ca_bundle: bytes) -> str:
-    """Return the reason why a PEM certificate and its intermediates do not lead to one of our CAs, or "" if they do."""
+def _verify_chain(chain: tuple[bytes, ...], ca_bundle: bytes) -> tuple[str, float]:
+    """Return the reason why a PEM chain does not lead to one of our CAs, or "", and the Unix time of its expiry."""
     from peerkit.tls.chains import ChainError, find_path  # noqa: PLC0415 - imports cryptography, which is slow
 
     try:
-        find_path(pems, ca_bundle)
+        path = find_path(b"".join(chain), ca_bundle)
     except ChainError as error:
-        return f"the certificate is not trusted: {error}"
-    return ""
+        return f"the certificate is not trusted: {error}", 0.0
+    return "", min(certificate.not_valid_after_utc.timestamp() for certificate in path)
 
 
 class _AuthorizingService(grpc.GenericRpcHandler):

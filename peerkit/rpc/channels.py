@@ -24,6 +24,7 @@ from contextlib import asynccontextmanager
 from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
+from weakref import WeakSet
 
 import grpc
 import grpc.aio
@@ -112,6 +113,9 @@ _ADVICE_BY_ERRNO: Final = {
 
 _T = TypeVar("_T")
 
+#: The servers that check the credentials of their callers.
+_authorizing_servers: Final[WeakSet[grpc.aio.Server]] = WeakSet()
+
 
 class ListenError(Exception):
     """A server cannot listen on its address. The message states the cause and how to fix it."""
@@ -194,7 +198,7 @@ class Channels:
     either side renews its certificate.
 
     Args:
-        tls: The credentials, such as ``GossipConfig.credentials()``, or None for plaintext.
+        tls: The credentials, such as ``Gossiper.credentials``, or None for plaintext.
         stub: A generated stub class. If given, the pool provides stubs instead of channels.
         channels_max: The maximum number of channels. Beyond this, the least recently used idle ones are closed.
         get_aliases: A function that returns the other host names that the certificate of an endpoint may have.
@@ -386,7 +390,7 @@ class Channels:
         link = self._links.get(endpoint)
         if link is None:
             return None
-        if self._tls is not None and link.pin is not None and not link.pin.is_current(self._tls):
+        if self._tls is not None and link.pin is not None and not _is_usable(link, link.pin, self._tls):
             self._retire(link)
             return None
         self._links.move_to_end(endpoint)
@@ -455,6 +459,13 @@ class Channels:
         task.add_done_callback(self._close_tasks.discard)
 
 
+def _is_usable(link: _Link, pin: Pin, tls: Tls) -> bool:
+    # A call with wait_for_ready never reports that the server has a new certificate. Only the state shows it.
+    if pin.certificates and link.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+        return False
+    return pin.is_current(tls)
+
+
 async def _check_for_tls(endpoint: str, error: grpc.aio.AioRpcError, deadline: float) -> None:
     """Explain a failed plaintext call, which a starting node would otherwise repeat until its timeout.
 
@@ -510,11 +521,14 @@ def new_server(
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
     authorizer = None if tls is None else Authorizer(tls, roles)
-    return grpc.aio.server(
+    server = grpc.aio.server(
         interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, authorizer, on_malformed)],
         options=merge_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
     )
+    if tls is not None:
+        _authorizing_servers.add(server)
+    return server
 
 
 def merge_options(defaults: Mapping[str, int], **options: int) -> list[tuple[str, int]]:
@@ -541,7 +555,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
     A host name is bound on all of its addresses, so that every peer can connect.
 
     Args:
-        server: A server that has not been started.
+        server: A server from :func:`new_server`, with the same ``tls``, that has not been started.
         endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
             the current user can reach.
         tls: The credentials, or None for plaintext.
@@ -557,15 +571,19 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
     port = int(port_text)
     if not host:
         return _listen_on_unix_socket(server, port)
+    if tls is not None and server not in _authorizing_servers:
+        raise ListenError("this server would not check roles or the deny list; create it with new_server(tls=...)")
+    addresses = await resolve_listen_host(host, port)
     try:
         if tls is not None:
-            tls.check_listener(endpoint)
+            for address in addresses:  # Even localhost may resolve to another address.
+                tls.check_listener(f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
     except TlsError as error:
         raise ListenError(str(error)) from None
     unavailable_error: OSError | None = None
     is_bound = False
     credentials = None if tls is None else tls.server_credentials()
-    for address in await resolve_listen_host(host, port):
+    for address in addresses:
         address_text = f"[{address}]" if ":" in address else address
         try:
             _try_to_bind(address, port)

@@ -1,1 +1,1 @@
-"""Provides mutual TLS between peers: the certificate authority, credentials and signatures."""
+"""Mutual TLS for gRPC, from a shared secret or from certificates in files."""

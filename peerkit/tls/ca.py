@@ -10,7 +10,6 @@ import ipaddress
 import os
 import re
 import urllib.parse
-import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, cast
@@ -21,7 +20,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from peerkit.tls.certificates import CA_FILE, CERTIFICATE_FILE, KEY_FILE
-from peerkit.tls.deny_list import DENY_FILE
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE, Identity, format_identity_uri, read_identity
 
@@ -86,13 +84,12 @@ def issue_certificate(
 ) -> Identity:
     """Issue a certificate, and write ``ca.crt``, ``tls.crt`` and ``tls.key`` to ``target``.
 
-    A deny list in ``ca_directory`` is copied too, so that a new node does not admit what the others deny.
-
     Args:
         ca_directory: The directory that contains the CA's certificate and key.
         target: The output directory, which is created if necessary. A certificate that it contains is renewed.
         role: ``node``, ``client`` or ``operator``.
-        name: The name of the holder. Defaults to the name in the existing certificate, or to a new UUID.
+        name: The name of the holder. Defaults to the name in the existing certificate, or to the first host
+            and a random suffix.
         hosts: The host names and IP addresses at which peers reach the node. A name may start with ``*.``.
         days: The validity period in days.
 
@@ -107,16 +104,16 @@ def issue_certificate(
         ca_bundle = (ca_directory / CA_FILE).read_bytes()
         issuer = x509.load_pem_x509_certificate(ca_bundle)
         issuer_key = serialization.load_pem_private_key((ca_directory / CA_KEY_FILE).read_bytes(), None)
-        shared_files = {CA_FILE: ca_bundle}
-        if (ca_directory / DENY_FILE).exists():
-            shared_files[DENY_FILE] = (ca_directory / DENY_FILE).read_bytes()
     except (OSError, ValueError) as error:
         raise TlsError(f"cannot load a CA from {ca_directory} ({error}); create one with `gossiper tls init`") from None
     cluster = _get_cluster_name(issuer)
     old_identity = _read_identity(target / CERTIFICATE_FILE)
     if old_identity is not None and (old_identity.cluster, old_identity.role) != (cluster, role):
         raise TlsError(f"{target} already contains a certificate for {old_identity}; choose another directory")
-    name = name or (str(uuid.uuid4()) if old_identity is None else old_identity.name)
+    if not name and old_identity is not None:
+        name = old_identity.name
+    # The suffix keeps the nodes of one host apart, so that each can be denied alone.
+    name = name or f"{hosts[0].replace('*', 'wildcard')}-{os.urandom(4).hex()}"
     uri = format_identity_uri(cluster, role, name)
     names = [x509.UniformResourceIdentifier(uri), *map(_parse_host, hosts)]
     key = ec.generate_private_key(ec.SECP256R1())
@@ -128,7 +125,7 @@ def issue_certificate(
         .sign(cast("ec.EllipticCurvePrivateKey", issuer_key), hashes.SHA256())
     )
     pem = certificate.public_bytes(serialization.Encoding.PEM)
-    _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, **shared_files})
+    _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, CA_FILE: ca_bundle})
     return cast("Identity", read_identity(certificate.public_bytes(serialization.Encoding.DER)))
 
 

@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, cast
@@ -107,12 +106,14 @@ class CertificateTls(Tls):
         self._expiry_log_limiter = LogLimiter(interval_seconds=86_400.0)
         self._deny_log_limiter = LogLimiter()
         self._next_check_at = 0.0
+        self._advertised_hosts: frozenset[str] = frozenset()
+        """The hosts that ``check_node`` has accepted, for which a new certificate must be valid too."""
         self._file_stats = _stat_files(directory, *_CERTIFICATE_FILES)
         self._files = _load_files(directory, self._roles)
         self._reload_error = ""
         """The reason why the files on disk are not in use, or an empty string if they are."""
         self._deny_file_stats = _stat_files(directory, DENY_FILE)
-        self._deny_list = read_deny_list(directory, self._roles)
+        self._deny_list = read_deny_list(directory, self._roles, self._files.identity.cluster, must_exist=False)
         if error := self._deny_list.error or self.rejection_reason:
             raise TlsError(error)
 
@@ -191,11 +192,13 @@ class CertificateTls(Tls):
                 f"expected a node certificate for cluster {cluster or identity.cluster!r} in {self.directory}, got one "
                 f"for {identity}; issue one with `gossiper tls node`"
             )
-        if not identity.covers_host(endpoint.rpartition(":")[0]):
+        host = endpoint.rpartition(":")[0]
+        if not identity.covers_host(host):
             raise TlsError(
                 f"this node advertises {endpoint}, but the certificate in {self.directory} is for "
                 f"{', '.join(identity.hosts) or 'no host'}; issue one for this host with `gossiper tls node`"
             )
+        self._advertised_hosts |= {host}
 
     def server_credentials(self) -> grpc.ServerCredentials:
         """Return server credentials that require a client certificate and pick up changes to the files."""
@@ -230,7 +233,9 @@ class CertificateTls(Tls):
         file_stats = _stat_files(self.directory, DENY_FILE)
         if file_stats == self._deny_file_stats and not self._deny_list.error:
             return
-        deny_list = read_deny_list(self.directory, self._roles)
+        # A file that vanishes, for example with its volume, must not readmit anybody.
+        cluster, has_entries = self._files.identity.cluster, bool(self._deny_list.subjects)
+        deny_list = read_deny_list(self.directory, self._roles, cluster, must_exist=has_entries)
         if deny_list.error:
             # A mistake in the file must neither readmit anybody nor keep its other entries from taking effect.
             deny_list = DenyList(deny_list.subjects | self._deny_list.subjects, deny_list.error)
@@ -252,7 +257,7 @@ class CertificateTls(Tls):
     def _reload(self, file_stats: list[tuple[int, int, int]]) -> None:
         try:
             files = _load_files(self.directory, self._roles)
-            _check_same_holder(self._files.identity, files.identity)
+            _check_same_holder(self._files.identity, files.identity, self._advertised_hosts)
         except TlsError as error:
             if str(error) != self._reload_error:
                 logger.warning("cannot reload the TLS files, so the previous certificate stays in use: %s", error)
@@ -267,16 +272,6 @@ class CertificateTls(Tls):
         self._file_stats = file_stats
 
 
-@cache
-def load_certificate_tls(directory: Path, roles: tuple[str, ...]) -> Tls:
-    """Return the credentials in ``directory``. The services of a node share them, so that each reload is logged once.
-
-    Raises:
-        TlsError: If the files are missing or invalid, or if ``roles`` is malformed.
-    """
-    return CertificateTls(directory, roles=roles)
-
-
 def _build_server_configuration(material: KeyMaterial) -> grpc.ServerCertificateConfiguration:
     """Return a server's configuration. Creating it starts gRPC, which must not happen before the application forks."""
     return grpc.ssl_server_certificate_configuration([(material.key, material.chain)], material.ca_bundle)
@@ -286,12 +281,12 @@ def _build_server_configuration(material: KeyMaterial) -> grpc.ServerCertificate
 
 
 def _stat_files(directory: Path, *names: str) -> list[tuple[int, int, int]]:
-    """Return the inode, modification time and size of each file that exists, for detecting changes."""
+    """Return the inode, time of change and size of each file that exists, for detecting changes."""
     file_stats = []
     for name in names:
         with suppress(OSError):
             status = (directory / name).stat()
-            file_stats.append((status.st_ino, status.st_mtime_ns, status.st_size))
+            file_stats.append((status.st_ino, status.st_ctime_ns, status.st_size))
     return file_stats
 
 
@@ -302,7 +297,10 @@ def _parse_roles(entries: str | Iterable[str]) -> RoleMap:
         raise TlsError(f"tls_roles: {error}") from None
 
 
-def _check_same_holder(old: Identity, new: Identity) -> None:
+def _check_same_holder(old: Identity, new: Identity, hosts: Iterable[str]) -> None:
+    for host in hosts:
+        if not new.covers_host(host):
+            raise TlsError(f"the new certificate is not valid for {host}, which this node advertises")
     # A new name is allowed, because it is the way back for a holder whose URI is denied.
     if (new.cluster, new.role) != (old.cluster, old.role):
         raise TlsError(

@@ -15,22 +15,21 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
+from pathlib import Path
 from typing import ClassVar, Final
 
 import grpc
 
 from peerkit.tls.errors import TlsError
-from peerkit.tls.secret import MEMBER_NAME, KeyMaterial, derive_key_material, load_user_key_material
+from peerkit.tls.secret import MEMBER_NAME, KeyMaterial, open_user_file, read_user_file
 
 #: How often the connections in use are checked against the deny list.
 DENY_CHECK_INTERVAL_SECONDS: Final = 1.0
-#: The number of secret lists whose certificates are kept, so that the services of a node share one.
-_CACHE_SIZE: Final = 8
 
 
 class Tls(ABC):
-    """The credentials of a process. Get them from the ``credentials()`` method of its configuration.
+    """The credentials of a process. A gossiper and a repair service have theirs as ``credentials``.
 
     They are thread-safe. A certificate of a peer is passed in DER, after a handshake has verified it.
     """
@@ -139,13 +138,23 @@ class SecretTls(Tls):
 
     def explain_mismatch(self, problem: str) -> str:  # noqa: ARG002 - the user has never seen these certificates
         """Return the message for a peer that has another secret."""
-        return "the peer has another secret; both need the same one, and with several, each must have the other's first"
+        return "the peer has another secret, or certificates; with several secrets, each side needs the other's first"
 
 
 class _UserTls(SecretTls):
     """The credentials of the private secret of the current user, which no other machine has."""
 
+    def __init__(self, path: Path) -> None:
+        super().__init__(read_user_file(path))
+        self._path, self._user_id = path, os.geteuid()
+
     def check_listener(self, endpoint: str) -> None:
+        # Otherwise it would join the clusters of the former user, and never meet the processes of the current one.
+        if os.geteuid() != self._user_id:
+            raise TlsError(
+                f"this node was created by user {self._user_id} but is started by user {os.geteuid()}, as with "
+                "gunicorn's --preload and --user; create it after the change of user, or set GOSSIPER_SECRET"
+            )
         if not is_loopback(endpoint.rpartition(":")[0]):
             raise TlsError(
                 f"{endpoint} is reachable from other machines, but no secret is set; either set `secret` or "
@@ -154,15 +163,9 @@ class _UserTls(SecretTls):
 
     def explain_mismatch(self, problem: str) -> str:  # noqa: ARG002 - the user has never seen these certificates
         return (
-            "the peer has another secret; none is set here, so only the processes of this user on this machine are "
-            "trusted; set GOSSIPER_SECRET on both sides to connect them"
+            f"the peer has another secret, or certificates; none is set here, so this process uses {self._path}; set "
+            "GOSSIPER_SECRET on both sides to connect them"
         )
-
-
-@lru_cache(maxsize=_CACHE_SIZE)
-def load_secret_tls(secrets: tuple[str, ...]) -> Tls:
-    """Return the credentials of ``secrets``, of which the first signs and all are trusted."""
-    return SecretTls(derive_key_material(secrets))
 
 
 def load_user_tls() -> Tls:
@@ -171,7 +174,7 @@ def load_user_tls() -> Tls:
     Raises:
         TlsError: If that secret cannot be read or created.
     """
-    return _UserTls(load_user_key_material())
+    return _UserTls(open_user_file())
 
 
 def create_ssl_context(protocol: int) -> ssl.SSLContext:

@@ -15,13 +15,13 @@ from cryptography import x509
 
 from peerkit.files import read_file
 from peerkit.tls.chains import PARSE_ERRORS, get_key_id, is_authority
-from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri, resolve_uri
+from peerkit.tls.identity import Identity, RoleMap, canonicalize_uri, format_identity_uri, resolve_uri
 
 DENY_FILE: Final = "deny.txt"
 
 _ENTRY_PATTERN: Final = re.compile(r"#.*|-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----|\S+", re.ASCII)
 #: The syntax of a SPIFFE ID with a path. It excludes wildcards and trailing punctuation, which would deny nobody.
-_URI_PATTERN: Final = re.compile(r"spiffe://[\w.~%-]+(/[\w.~%@-]+)+", re.ASCII)
+_URI_PATTERN: Final = re.compile(r"spiffe://[\w.~%-]+(/[\w.~%@-]+)+(?<!\.)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,31 +38,33 @@ class DenyList:
         return identity.key_id in self.subjects or identity.uri in self.subjects
 
 
-def read_deny_list(directory: Path, roles: RoleMap) -> DenyList:
-    """Return the deny list in ``directory``, which is empty if the file does not exist."""
+def read_deny_list(directory: Path, roles: RoleMap, cluster: str, *, must_exist: bool) -> DenyList:
+    """Return the deny list of ``cluster`` in ``directory``. Unless it ``must_exist``, a missing one is empty."""
     path = directory / DENY_FILE
     try:
         text = read_file(path).decode("utf-8-sig", errors="replace")
-    except FileNotFoundError:
-        return DenyList()
     except OSError as error:
+        if isinstance(error, FileNotFoundError) and not must_exist and not path.is_symlink():
+            return DenyList()
         return DenyList(error=f"cannot read {path}: {error.strerror}")
     subjects, errors = set(), []
     for match in _ENTRY_PATTERN.finditer(text):
         if match[0].startswith("#"):
             continue
         try:
-            subjects.add(_parse_entry(match[0], roles))
+            subjects.add(_parse_entry(match[0], roles, cluster))
         except ValueError as error:
             line_number = text.count("\n", 0, match.start()) + 1
             errors.append(f"{path}, line {line_number}: {error}")
     return DenyList(frozenset(subjects), errors[0] if errors else "")
 
 
-def _parse_entry(entry: str, roles: RoleMap) -> str:
+def _parse_entry(entry: str, roles: RoleMap, cluster: str) -> str:
     if _URI_PATTERN.fullmatch(entry):
-        if not roles and resolve_uri(entry, roles) is None:  # A misspelled role would silently deny nobody.
-            raise ValueError("expected a URI of the form spiffe://CLUSTER/ROLE/NAME, with node, client or operator")
+        holder = resolve_uri(entry, roles)
+        if holder is None or holder[0] != cluster:  # Otherwise a misspelled entry would silently deny nobody.
+            expected = "a URI from tls_roles" if roles else f"{format_identity_uri(cluster)}/ROLE/NAME"
+            raise ValueError(f"no certificate with this URI has a role in this cluster; expected {expected}")
         return canonicalize_uri(entry, roles)
     try:
         certificate = x509.load_pem_x509_certificate(entry.encode())

@@ -147,7 +147,11 @@ async def verify_server(
     try:
         async with asyncio.timeout(timeout_seconds):
             addresses, port = await _resolve(host.strip("[]"), port_text)
-            address, certificate = await handshake.race(addresses, port)
+            try:
+                address, certificate = await handshake.race(list(addresses), port)
+            except HandshakeError:
+                # A server that stops during a handshake looks like one that rejects it, but only once.
+                address, certificate = await handshake.race(addresses, port)
             certificates = [certificate]
             for _ in range(2**attempt - 1):
                 with suppress(PreflightError):

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from peerkit.files import sync_directory, sync_file
+from peerkit.files import read_file, sync_directory, sync_file
 from peerkit.tls.errors import TlsError
 from peerkit.user_directory import check_private, open_user_directory
 
@@ -48,6 +48,7 @@ _RUN_PATTERN: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+|[0-9]+")
 #: Words, and counting from 0 to z, make long runs of letters or of digits. Random text has many short ones.
 _RUNS_MIN: Final = 7
 
+_ALPHABET_PATTERN: Final = re.compile(r"[A-Za-z0-9+/_-]+={0,2}")
 _ADVICE: Final = "create one with `gossiper secret`"
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _PEM_PATTERN: Final = re.compile(rb"-----BEGIN [A-Z ]+-----\n[^-]+-----END [A-Z ]+-----\n")
@@ -82,8 +83,10 @@ def parse_secrets(value: str | Iterable[str]) -> tuple[str, ...]:
     if not parsed:
         raise TlsError(f"is empty; {_ADVICE}")
     for number, secret in enumerate(parsed, 1):
+        subject = "is" if len(parsed) == 1 else f"part {number} of {len(parsed)} is"
+        if not _ALPHABET_PATTERN.fullmatch(secret):  # Otherwise quotes or `NAME=` would make it another secret.
+            raise TlsError(f"{subject} not only letters, digits and the other characters of base64; {_ADVICE}")
         if len(secret) < SECRET_LENGTH_MIN or not _looks_random(secret):
-            subject = "is" if len(parsed) == 1 else f"part {number} of {len(parsed)} is"
             raise TlsError(
                 f"{subject} too easy to guess: expected at least {SECRET_LENGTH_MIN} random letters and digits; "
                 f"{_ADVICE}"
@@ -169,28 +172,35 @@ def _issue_certificate(key: EllipticCurvePrivateKey, ca_key: EllipticCurvePrivat
     return builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def load_user_key_material() -> KeyMaterial:
-    """Return the certificates of the current user's own secret, which the first call on a machine creates.
+def open_user_file() -> Path:
+    """Return the file with the certificates of the user's own secret, which the first call on a machine creates.
 
     Raises:
-        TlsError: If the user has no private directory, or if the file in it is damaged or not private.
+        TlsError: If the user has no private directory, or if the file in it is not private.
     """
     try:
         path = open_user_directory() / USER_FILE
         if not path.exists():
             _create_user_file(path)
         check_private(path, forbidden_mode=0o077)
-        blocks = _PEM_PATTERN.findall(path.read_bytes())
     except OSError as error:
         raise TlsError(
             f"no secret is set, and the private one of this user cannot be kept on disk ({error}); correct that, or "
             "set GOSSIPER_SECRET to the output of `gossiper secret`"
         ) from None
+    return path
+
+
+def read_user_file(path: Path) -> KeyMaterial:
+    """Return the contents of the file that :func:`open_user_file` returned.
+
+    Raises:
+        TlsError: If it is damaged.
+    """
     try:
-        key, chain, ca_bundle = blocks
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.load_cert_chain(path, password="")
-    except (ValueError, ssl.SSLError):
+        key, chain, ca_bundle = _PEM_PATTERN.findall(read_file(path))
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(path, password="")
+    except (ValueError, OSError):
         raise TlsError(f"{path} is damaged; stop the processes that use it, and delete it") from None
     return KeyMaterial(key, chain, ca_bundle)
 

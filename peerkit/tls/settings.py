@@ -1,21 +1,22 @@
 """The settings that choose a process's credentials. Nodes, clients and ``nodetool`` all follow this one rule.
 
 1. At most one of ``secret``, ``secret_file``, ``tls`` and ``plaintext`` is set, and that one is used.
-2. If none is set, the same applies to ``GOSSIPER_SECRET``, ``GOSSIPER_SECRET_FILE`` and ``GOSSIPER_PLAINTEXT``.
+2. If none is set, the same applies to their variables, such as ``GOSSIPER_SECRET``.
 3. Otherwise the process uses the private secret of its user, and may listen only on loopback.
+
+``plaintext`` is an error while a variable has credentials, because whoever set that variable expects a private cluster.
 """
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from peerkit.settings import find_type_errors, hide_secrets
+from peerkit.settings import SettingsError, build_from_environment, find_type_errors, hide_secrets
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import find_role_errors
-from peerkit.tls.secret import parse_secrets, read_secrets
+from peerkit.tls.secret import derive_key_material, parse_secrets, read_secrets
 
 if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
@@ -32,9 +33,13 @@ class SecuritySettings:
     plaintext: bool = False
 
 
+#: The names of the settings.
+SECURITY_KEYS: Final = tuple(setting.name for setting in fields(SecuritySettings))
+
+
 def copy_security_settings(source: object) -> dict[str, Any]:
     """Return the attributes of ``source`` that are named as in :class:`SecuritySettings`."""
-    return {setting.name: getattr(source, setting.name) for setting in fields(SecuritySettings)}
+    return {key: getattr(source, key) for key in SECURITY_KEYS}
 
 
 def find_security_errors(settings: SecuritySettings, cluster: str | None = None) -> list[str]:
@@ -63,49 +68,52 @@ def load_credentials(settings: SecuritySettings) -> Tls | None:
     Raises:
         TlsError: If a setting, a variable or a file is invalid.
     """
+    if errors := find_type_errors(settings) or find_security_errors(settings):
+        raise TlsError("; ".join(errors))
+    if settings.plaintext and (choices := set(list_choices(_read_environment())) - {"plaintext"}):
+        raise TlsError(f"plaintext: cannot be combined with GOSSIPER_{min(choices).upper()}; remove one of them")
+    if list_choices(settings):
+        return _load_choice(settings)
+    variables = _read_environment()
+    try:
+        if errors := find_security_errors(variables):
+            raise TlsError(errors[0])  # noqa: TRY301 - to name the variable
+        return _load_choice(variables)
+    except TlsError as error:
+        key, _, problem = str(error).partition(": ")
+        raise TlsError(f"GOSSIPER_{key.upper()}: {problem}" if key in SECURITY_KEYS else str(error)) from None
+
+
+def _load_choice(settings: SecuritySettings) -> Tls | None:
     # Users of the in-memory transport need no gRPC, and users of a secret need no certificate parser.
-    from peerkit.tls.credentials import load_secret_tls, load_user_tls  # noqa: PLC0415
+    from peerkit.tls.credentials import SecretTls, load_user_tls  # noqa: PLC0415
 
-    is_from_environment = not list_choices(settings) and not settings.tls_roles
-    if is_from_environment:
-        settings = _read_environment()
-    errors = find_type_errors(settings) or find_security_errors(settings)
-    if not errors and settings.secret_file is not None:
-        try:
-            return load_secret_tls(read_secrets(Path(settings.secret_file)))
-        except TlsError as error:
-            errors = [f"secret_file: {error}"]
-    if errors:
-        raise TlsError("; ".join(map(_name_variable, errors) if is_from_environment else errors))
+    if settings.plaintext:
+        return None
     if settings.secret is not None:
-        return load_secret_tls(parse_secrets(settings.secret))
+        return SecretTls(derive_key_material(parse_secrets(settings.secret)))
+    if settings.secret_file is not None:
+        try:
+            return SecretTls(derive_key_material(read_secrets(Path(settings.secret_file))))
+        except TlsError as error:
+            raise TlsError(f"secret_file: {error}") from None
     if settings.tls is not None:
-        from peerkit.tls.certificates import load_certificate_tls  # noqa: PLC0415
+        from peerkit.tls.certificates import CertificateTls  # noqa: PLC0415
 
         try:
-            return load_certificate_tls(Path(settings.tls).absolute(), tuple(settings.tls_roles))
+            return CertificateTls(Path(settings.tls).absolute(), roles=settings.tls_roles)
         except TlsError as error:
             raise TlsError(hide_secrets(f"tls: {error}")) from None
-    return None if settings.plaintext else load_user_tls()
+    return load_user_tls()
 
 
 def _read_environment() -> SecuritySettings:
     """Return the settings in the environment. An empty variable counts, because it is usually a failed substitution.
 
     Raises:
-        TlsError: If ``GOSSIPER_PLAINTEXT`` is not a boolean.
+        TlsError: If a variable has the wrong type.
     """
-    secret_file = os.environ.get("GOSSIPER_SECRET_FILE")
-    plaintext = os.environ.get("GOSSIPER_PLAINTEXT", "false").lower()
-    if plaintext not in {"true", "false"}:
-        raise TlsError("GOSSIPER_PLAINTEXT: must be true or false")
-    return SecuritySettings(
-        secret=os.environ.get("GOSSIPER_SECRET"),
-        secret_file=None if secret_file is None else Path(secret_file),
-        plaintext=plaintext == "true",
-    )
-
-
-def _name_variable(error: str) -> str:
-    key, _, problem = error.partition(": ")
-    return f"GOSSIPER_{key.upper()}: {problem}"
+    try:
+        return build_from_environment(SecuritySettings, {}, "GOSSIPER_", is_read=SECURITY_KEYS.__contains__)
+    except SettingsError as error:
+        raise TlsError(str(error)) from None

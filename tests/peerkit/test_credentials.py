@@ -24,7 +24,6 @@ from peerkit.tls.ca import create_ca, issue_certificate
 from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import CLIENT, NODE, OPERATOR
-from peerkit.tls.settings import SecuritySettings, load_credentials
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 DAY_SECONDS = 86_400
@@ -104,11 +103,6 @@ def test_certificate_that_peers_would_reject_is_not_loaded(ca: Authority, tmp_pa
     shutil.copy(Authority(tmp_path / "other").directory / "ca.crt", directory)
     with pytest.raises(TlsError, match="issuer"):
         CertificateTls(directory)
-
-
-def test_credentials_are_shared_within_a_process(ca: Authority) -> None:
-    directory = ca.issue("node")
-    assert load_credentials(SecuritySettings(tls=directory)) is load_credentials(SecuritySettings(tls=directory))
 
 
 def test_changed_files_are_reloaded_once_per_second(

@@ -265,7 +265,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     async with InProcessNodes(tmp_path) as nodes:
         is_plaintext = route == "direct"  # A direct call has no certificate.
         node = await nodes.start("1", plaintext=is_plaintext)
-        valid_values, tls = build_valid_values(node), node.gossiper.config.credentials()
+        valid_values, tls = build_valid_values(node), node.gossiper.credentials
         async with open_raw_channel(getattr(node.addresses, listener), tls) as channel:
 
             async def send() -> None:
@@ -309,7 +309,7 @@ async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_
             state.generation = node.gossiper.generation
             state.values.add(key="SCHEMA", version=16, value=SCHEMA_VERSION)
             state.values.add(key="STATUS", version=16, value="NORMAL")
-        async with open_raw_channel(node.addresses.peers, node.gossiper.config.credentials()) as channel:
+        async with open_raw_channel(node.addresses.peers, node.gossiper.credentials) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]
             assert await call_method(channel, deliver, forged_message.SerializeToString()) is grpc.StatusCode.OK
         assert {member.endpoint for member in node.gossiper.members()} >= {"127.0.0.1:10", "127.0.0.1:12"}

@@ -27,7 +27,10 @@ async def test_client_requests_and_repairs_create_spans(tmp_path: Path, monkeypa
     monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)  # The global provider can be set only once.
     listeners: Any = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
     config = KvStoreConfig(data_dir=tmp_path, replication_factor=1, interval_seconds=0.1, **listeners)
-    async with KvStoreNode(config) as node, open_raw_channel(node.addresses.clients, config.credentials()) as channel:
+    async with (
+        KvStoreNode(config) as node,
+        open_raw_channel(node.addresses.clients, node.gossiper.credentials) as channel,
+    ):
         stub = kvstore_pb2_grpc.KeyValueServiceStub(channel)
         trace_metadata = (("traceparent", f"00-{TRACE_ID}-b7ad6b7169203331-01"),)
         request = kvstore_pb2.WriteRequest(mutations=[kvstore_pb2.Mutation(key=b"city", value=b"Paris")])

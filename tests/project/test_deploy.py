@@ -46,8 +46,8 @@ def secret_file(tmp_path: Path) -> Path:
 
 def assert_uses_secret(config: GossipConfig | KvStoreConfig, secret_file: Path) -> None:
     actual, expected = (
-        config.credentials(),
-        KvStoreConfig(data_dir=secret_file.parent, secret_file=secret_file).credentials(),
+        (config.gossip_config() if isinstance(config, KvStoreConfig) else config).credentials(),
+        KvStoreConfig(data_dir=secret_file.parent, secret_file=secret_file).gossip_config().credentials(),
     )
     assert actual is not None
     assert expected is not None

@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 from kv_nodes import InProcessNodes
-from tls_peers import SecretWorld, World, make_settings, ping_as
+from tls_peers import SecretWorld, World, add_port, make_settings, ping_as
 
 from antientropy import FixedMembership, MemoryRowStore, ReplicaNode, ShardedNode
 from antientropy.v1 import admin_pb2 as repair_pb2
@@ -61,11 +61,11 @@ async def assert_admits_only_operators(world: World, address: str | None, *metho
 @pytest.mark.parametrize("is_plain_server", [True, False])
 async def test_admin_services_on_an_application_server_require_an_operator(world: World, is_plain_server: bool) -> None:
     async with ShardedNode(make_member(world), MemoryRowStore(), replication_factor=1) as node:
-        tls = node.gossiper.config.credentials()
+        tls = node.gossiper.credentials
         roles = ("node", "client", "operator")
         server = grpc.aio.server() if is_plain_server else new_server(calls_max=100, tls=tls, roles=roles)
         node.register_admin(server)
-        tls_port = await listen(server, "127.0.0.1:0", tls)
+        tls_port = add_port(server, tls)
         plaintext_port = await listen(server, "127.0.0.1:0", None)
         local_port = server.add_secure_port("127.0.0.1:0", grpc.local_server_credentials())
         proxy_socket = f"unix:{world.directory}/s"  # A proxy may forward calls from the network to such a socket.

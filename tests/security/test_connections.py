@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import socket
 import time
@@ -26,6 +27,7 @@ from tls_peers import (
     Peer,
     SecretWorld,
     World,
+    add_port,
     drain,
     load_tls,
     make_call,
@@ -39,7 +41,7 @@ from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairSer
 from antientropy.repair.rpc.transport import METHODS
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.errors import CONNECTION_REFUSED, TransportError
-from peerkit.rpc.channels import listen, new_server
+from peerkit.rpc.channels import new_server
 from peerkit.tls.secret import MEMBER_NAME
 
 EVERY_WORLD = pytest.mark.parametrize("world", [World, SecretWorld], ids=["certificate", "secret"], indirect=True)
@@ -215,7 +217,7 @@ async def test_listener_requires_a_certificate_of_its_own_ca(world: World) -> No
     """The server has no further check here, so only the credentials of the listener can reject a caller."""
     directory, server, peer = world.issue(), grpc.aio.server(), Peer()
     server.add_generic_rpc_handlers([peer])
-    endpoint = await listen(server, "127.0.0.1:0", load_tls(directory))
+    endpoint = add_port(server, load_tls(directory))
     await world.start(server)
     anonymous = grpc.ssl_channel_credentials((directory / "ca.crt").read_bytes())
     options = [("grpc.ssl_target_name_override", MEMBER_NAME)] if isinstance(world, SecretWorld) else []
@@ -225,6 +227,20 @@ async def test_listener_requires_a_certificate_of_its_own_ca(world: World) -> No
     assert (await ping_as(world.issue_outsider(), endpoint)).startswith("UNAVAILABLE")
     assert not peer.requests
     assert (await ping_as(world.issue(), endpoint)).startswith("OK")
+
+
+async def test_calls_that_wait_for_the_channel_reach_a_server_with_a_new_certificate(world: World) -> None:
+    def send(channel: Any, seconds: float) -> Any:
+        return channel.unary_unary("/a/Ping")(b"", timeout=seconds, wait_for_ready=True)
+
+    peer, channels = await world.serve(world.issue()), world.make_channels(world.make_tls())
+    await channels.call(peer.endpoint, send, DEADLINE_SECONDS)
+    await peer.server.stop(None)
+    successor = await world.serve(world.issue(), peer.endpoint)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while not successor.requests:
+            with contextlib.suppress(grpc.RpcError):
+                await channels.call(peer.endpoint, send, 0.3)
 
 
 async def test_open_connection_is_useless_after_its_certificate_expires(
@@ -290,7 +306,7 @@ async def test_embedded_replicas_repair_over_tls(world: World) -> None:
         [MemoryRowStore(), MemoryRowStore()],
     )
     servers = [new_server(calls_max=100, tls=configs[0].credentials()), grpc.aio.server()]
-    endpoints = [await listen(servers[i], "127.0.0.1:0", configs[i].credentials()) for i in range(2)]
+    endpoints = [add_port(servers[i], configs[i].credentials()) for i in range(2)]
     for i in range(2):
         stores[i].apply([Row(b"key %d" % i, 1, b"value")])
         service = RepairService({"a": stores[i]}, FixedMembership(endpoints[i], [endpoints[1 - i]]), configs[i])

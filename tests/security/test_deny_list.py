@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -25,6 +27,7 @@ from tls_peers import (
     NODE_URI,
     WATCH,
     World,
+    add_port,
     closing_async,
     load_tls,
     make_call,
@@ -41,8 +44,8 @@ from gossiper.errors import TransportError
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import listen, new_server
-from peerkit.tls.certificates import CertificateTls, load_certificate_tls
+from peerkit.rpc.channels import ListenError, listen, new_server
+from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.errors import TlsError
 
 ROOT = foreign.issue_ca("root")
@@ -60,8 +63,9 @@ EVERY_ENTRY = pytest.mark.parametrize(
 
 
 @pytest.fixture
-def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+def frequent_checks(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     """Make a change take effect on the next use, and on calls in progress within milliseconds."""
+    caplog.set_level(logging.WARNING)
     monkeypatch.setattr("peerkit.tls.certificates._RELOAD_INTERVAL_SECONDS", 0.0)
     for module in "admission", "channels":
         monkeypatch.setattr(f"peerkit.rpc.{module}.DENY_CHECK_INTERVAL_SECONDS", 0.01)
@@ -128,13 +132,30 @@ def test_uri_of_a_service_account_can_be_denied(tmp_path: Path) -> None:
     assert list_denied(tls, foreign.issue(ROOT, web), foreign.issue(ROOT, app)) == [True, False]
 
 
-def test_removing_an_entry_or_the_file_readmits(tls: CertificateTls) -> None:
+def test_removing_an_entry_readmits_but_losing_the_file_does_not(tls: CertificateTls) -> None:
     write_deny_list(tls.directory, WEB_URI, APP_URI)
     assert list_denied(tls, WEB, APP) == [True, True]
     write_deny_list(tls.directory, APP_URI)
     assert list_denied(tls, WEB, APP) == [False, True]
     (tls.directory / "deny.txt").unlink()
+    assert list_denied(tls, WEB, APP) == [False, True]
+    write_deny_list(tls.directory)
     assert list_denied(tls, WEB, APP) == [False, False]
+
+
+def test_deny_list_that_is_a_broken_link_prevents_the_start(tls: CertificateTls) -> None:
+    (tls.directory / "deny.txt").symlink_to("unmounted/deny.txt")
+    with pytest.raises(TlsError, match=r"deny\.txt"):
+        CertificateTls(tls.directory)
+
+
+def test_change_that_keeps_the_size_and_the_modification_time_is_loaded(tls: CertificateTls) -> None:
+    path = tls.directory / "deny.txt"
+    for uri in WEB_URI, APP_URI:
+        time.sleep(0.02)  # The clock of a file system is coarse.
+        path.write_text(uri)
+        os.utime(path, (0, 0))
+        assert list_denied(tls, WEB, APP) == [uri == WEB_URI, uri == APP_URI]
 
 
 def test_deny_list_follows_the_symbolic_links_of_a_kubernetes_volume(tls: CertificateTls) -> None:
@@ -153,6 +174,8 @@ INVALID_ENTRIES = {
     "comma": f"{WEB_URI},",
     "cluster": "spiffe://shop",
     "misspelled role": "spiffe://shop/clients/web",
+    "other cluster": "spiffe://shp/client/web",
+    "full stop": f"{WEB_URI}.",
     "no name": "spiffe://shop/client",
     "truncated certificate": WEB.pem.decode()[:200],
     "CA": ROOT.pem.decode(),
@@ -191,15 +214,20 @@ def test_invalid_deny_list_readmits_nobody_and_its_valid_entries_apply(
     assert list_denied(tls, WEB, APP) == [False, True]
 
 
-def test_new_certificates_come_with_the_deny_list_of_their_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_leaves_the_deny_list_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert gossiper_main(["tls", "init", "shop"]) == 0
-    (ca_key,) = tmp_path.rglob("ca.key")
-    write_deny_list(ca_key.parent, WEB_URI)
-    for arguments in "node 127.0.0.1", "client alice":
+    for arguments in "init shop", "node 127.0.0.1":
         assert gossiper_main(["tls", *arguments.split()]) == 0
-    directories = [path.parent for path in tmp_path.rglob("tls.crt")]
-    assert [list_denied(CertificateTls(path), WEB, APP) for path in directories] == [[True, False]] * 2
+    write_deny_list(Path("tls"), APP_URI)
+    write_deny_list(Path("tls/127.0.0.1"), WEB_URI)
+    assert gossiper_main(["tls", "node", "127.0.0.1"]) == 0
+    tls = CertificateTls(Path("tls/127.0.0.1"))
+    assert list_denied(tls, WEB, APP) == [True, False]
+
+
+async def test_server_that_would_ignore_the_deny_list_cannot_listen(tls: CertificateTls) -> None:
+    with pytest.raises(ListenError, match="new_server"):
+        await listen(grpc.aio.server(), "127.0.0.1:0", tls)
 
 
 # -- a denied caller ---------------------------------------------------------------------------------------------------
@@ -224,6 +252,23 @@ async def test_calls_of_a_denied_caller_are_ended_and_rejected(
     write_deny_list(server)
     assert await ping(channels, peer.endpoint) == "OK"
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
+
+
+async def test_removing_a_ca_shuts_its_certificates_out_on_open_connections(world: World) -> None:
+    other, directory = world.make_other(), world.issue()
+    own_ca, other_ca = ((path / "ca.crt").read_text() for path in (directory, other.directory))
+    caller = other.issue(CALLER_URI)
+    for path in directory, caller:
+        (path / "ca.crt").write_text(own_ca + other_ca)
+    peer = await world.serve(directory, server=new_server(calls_max=10, tls=load_tls(directory)))
+    async with open_raw_channel(peer.endpoint, load_tls(caller)) as channel:
+        hang: Any = channel.unary_stream("/a/Hang")
+        stream = hang(b"", timeout=DEADLINE_SECONDS)
+        await stream.read()
+        (directory / "ca.crt").write_text(own_ca)
+        assert await stream.code() is grpc.StatusCode.PERMISSION_DENIED
+        method: Any = channel.unary_unary("/a/Ping")
+        assert await method(b"", timeout=DEADLINE_SECONDS).code() is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_calls_of_other_callers_continue(world: World) -> None:
@@ -258,7 +303,7 @@ async def test_idle_repair_server_ends_the_stream_of_a_denied_node(tmp_path: Pat
         directory = world.issue()
         config = RepairConfig(tls=directory)
         server = grpc.aio.server() if is_plain_server else new_server(calls_max=10, tls=config.credentials())
-        endpoint = await listen(server, "127.0.0.1:0", config.credentials())
+        endpoint = add_port(server, config.credentials())
         service = RepairService({"a": MemoryRowStore()}, FixedMembership(endpoint, []), config)
         service.register(server)
         await world.start(server)
@@ -305,7 +350,6 @@ async def test_every_port_rejects_a_denied_holder_on_an_open_connection_and_afte
         write_deny_list(server, *map(make_entry, denied.values()))
         assert await list_rejections(open_channels) == {True}
         await nodes.stop("a")
-        load_certificate_tls.cache_clear()  # A new process has only the files.
         await nodes.start("a", cluster_name="shop", tls=server)
         assert await list_rejections(connect(denied)) == {True}
         assert await list_rejections(connect(others)) == {False}

@@ -319,11 +319,12 @@ async def test_store_runs_with_the_ids_of_service_accounts(
 
         result = await run_nodetool(capsys, f"--tls={admin}", f"--tls-roles={','.join(ROLES)}", "status", port=port)
         assert result.status == 0, result
-        monkeypatch.setenv("KVSTORE_TLS_ROLES", ",".join(ROLES))
-        assert (await run_get(web), capsys.readouterr().out) == (0, "Paris\n")
+        assert (await run_get(web, f"--tls-roles={','.join(ROLES)}"), capsys.readouterr().out) == (0, "Paris\n")
         assert await run_get(other, f"--tls-roles={ROLES[0]},{ACCOUNTS}/other=shop/client") != 0
         assert "Paris" not in capsys.readouterr().out
-        assert (await run_nodetool(capsys, f"--tls={admin}", "repair", port=port)).status == 0
+        monkeypatch.setenv("GOSSIPER_TLS", str(admin))
+        monkeypatch.setenv("GOSSIPER_TLS_ROLES", ",".join(ROLES))
+        assert (await run_nodetool(capsys, "repair", port=port)).status == 0
         assert (await run_nodetool(capsys, f"--tls={web}", "status", port=port)).status != 0
 
 
@@ -387,6 +388,13 @@ def test_renewal_for_another_cluster_or_role_is_rejected(
     assert uri in verifier.rejection_reason
 
 
+def test_renewal_for_another_host_is_rejected(verifier: CertificateTls, caplog: pytest.LogCaptureFixture) -> None:
+    verifier.check_node("127.0.0.1:7000")
+    mount_secret(verifier.directory, [issue(ROOT, NODE_URI, hosts=[x509.DNSName("elsewhere")])], ROOT)
+    assert verifier.identity.covers_host("127.0.0.1")
+    assert "127.0.0.1" in caplog.text
+
+
 def test_renewal_may_change_the_name(verifier: CertificateTls) -> None:
     mount_secret(verifier.directory, [issue(ROOT, "spiffe://shop/node/b")], ROOT)
     assert verifier.identity.name == "b"
@@ -432,6 +440,6 @@ def test_node_certificate_can_have_a_wildcard_and_a_new_identity(
     identity = issue_node().identity
     assert identity.covers_host("db-1.shop.internal")
     assert issue_node().identity.uri == identity.uri
-    assert issue_node("--new").identity.uri != identity.uri
+    assert issue_node("--name=other").identity.uri != identity.uri
     for arguments in (["*.shop"], ["a*.shop.internal"], [".."]):
         assert gossiper_main(["tls", "node", *arguments]) != 0

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 from namespaces import require_isolation
 
-from gossiper import ConfigError, GossipConfig, Gossiper, GossipError, JoinError
+from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper, GossipError, JoinError
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from peerkit.tls.secret import generate_secret
 
@@ -353,3 +353,11 @@ asyncio.run(main())
             assert_names_both_choices(error)
         else:
             assert error == "None"
+
+
+async def test_node_that_was_created_by_another_user_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server that preloads the application creates the node as root, and starts it after dropping its privileges."""
+    node, user_id = AsyncGossiper("preloaded"), os.geteuid()
+    monkeypatch.setattr(os, "geteuid", lambda: user_id + 1)
+    with pytest.raises(GossipError, match="GOSSIPER_SECRET"):
+        await node.start()

@@ -26,7 +26,7 @@ import antientropy
 from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row, listen, new_server
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, Gossiper, JoinError
 from gossiper.cli.main import main as run_gossiper
-from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient, KvStoreConfig
+from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient, KvStoreConfig, KvStoreNode
 from gossiper_tools.kvstore.cli import main as run_kvstore
 from gossiper_tools.kvstore.config import load_config
 from gossiper_tools.kvstore.errors import InvalidRequestError, UnreachableError
@@ -46,10 +46,10 @@ Start = Callable[..., Awaitable[AsyncGossiper]]
 
 #: Everything that accepts the settings, as a function that takes them and loads the credentials.
 LOADERS: Final[dict[str, Callable[..., object]]] = {
-    "Gossiper": lambda **settings: Gossiper("shop", **settings).config.credentials(),
+    "Gossiper": lambda **settings: Gossiper("shop", **settings).credentials,
     "GossipConfig": lambda **settings: GossipConfig(cluster_name="a", listen="127.0.0.1:0", **settings).credentials(),
     "RepairConfig": lambda **settings: RepairConfig(**settings).credentials(),
-    "kvstore": lambda **settings: load_config(None, {"data_dir": "data", **settings}).credentials(),
+    "kvstore": lambda **settings: load_config(None, {"data_dir": "data", **settings}).gossip_config().credentials(),
     "client": lambda **settings: KeyValueClient("127.0.0.1:1", **settings).close(),
 }
 each_loader = pytest.mark.parametrize("load", LOADERS.values(), ids=LOADERS)
@@ -100,7 +100,7 @@ async def wait_until_connected(one: AsyncGossiper, two: AsyncGossiper) -> None:
 
 
 def get_material(config: GossipConfig | RepairConfig | KvStoreConfig) -> KeyMaterial:
-    tls = config.credentials()
+    tls = (config.gossip_config() if isinstance(config, KvStoreConfig) else config).credentials()
     assert tls is not None
     return tls.material
 
@@ -279,23 +279,37 @@ def test_conflicting_or_empty_variables_are_errors(
 @pytest.mark.parametrize(
     ("name", "value"), [("GOSSIPER_SECRET", OTHER), ("GOSSIPER_SECRET_FILE", "missing"), ("GOSSIPER_PLAINTEXT", "true")]
 )
-def test_setting_takes_precedence_over_the_variables(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    expected = get_material(RepairConfig(secret=SECRET))
-    monkeypatch.setenv(name, value)
-    assert get_material(RepairConfig(secret=SECRET)) == expected
-    assert get_material(KvStoreConfig(data_dir=Path("data"), secret=SECRET)) == expected
-    assert get_material(GossipConfig(cluster_name="shop", listen="127.0.0.1:0", secret=SECRET)) == expected
-
-
-def test_variable_overrides_the_same_argument_of_a_gossiper_but_cannot_turn_it_into_plaintext(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_setting_takes_precedence_over_the_variables(
+    seed: AsyncGossiper, name: str, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("GOSSIPER_SECRET", OTHER)
-    assert get_material(Gossiper("shop", secret=SECRET).config) == get_material(RepairConfig(secret=OTHER))
-    monkeypatch.delenv("GOSSIPER_SECRET")
-    monkeypatch.setenv("GOSSIPER_PLAINTEXT", "true")
-    with pytest.raises(ConfigError, match="GOSSIPER_PLAINTEXT"):
-        Gossiper("shop", secret=SECRET)
+    monkeypatch.setenv(name, value)
+    async with AsyncGossiper(
+        seed.config.cluster_name, seeds=[seed.endpoint], listen="127.0.0.1:0", secret=SECRET
+    ) as member:
+        assert member.member(seed.endpoint) is not None
+
+
+@each_loader
+def test_only_plaintext_conflicts_with_a_variable(load: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPER_SECRET", "weak, and an error if it were used")
+    load(secret=SECRET)
+    with pytest.raises(Exception, match="GOSSIPER_SECRET"):
+        load(plaintext=True)
+
+
+async def test_all_services_of_a_node_use_the_secret_that_it_read_first(tmp_path: Path) -> None:
+    """A shell's process substitution, as in ``--secret-file <(vault ...)``, can be read only once."""
+    reader, writer = os.pipe()
+    os.write(writer, SECRET.encode())
+    os.close(writer)
+    with os.fdopen(reader):
+        listeners = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
+        settings = {"data_dir": str(tmp_path), "secret_file": f"/dev/fd/{reader}", "replication_factor": 1}
+        async with (
+            KvStoreNode(load_config(None, settings | listeners)) as node,
+            AsyncKeyValueClient(node.addresses.clients, secret=SECRET) as client,
+        ):
+            await client.put(b"city", b"Paris")
 
 
 @each_loader
@@ -308,6 +322,8 @@ def test_variable_overrides_the_same_argument_of_a_gossiper_but_cannot_turn_it_i
         "correct-horse-battery-staple-and-then-some",
         "0123456789abcdefghijklmnopqrstuvwxyz",
         [SECRET, "changeme"],
+        f"'{SECRET}'",
+        f"GOSSIPER_SECRET={SECRET}",
     ],
 )
 def test_weak_secret_is_rejected_with_advice(load: Callable[..., object], secret: object) -> None:

@@ -176,7 +176,7 @@ class StoreMachine(Machine, Environment):
         config = replace(config, random_seed=self.rng.getrandbits(63), host_id=self.host_id)
         return AsyncGossiper(config, transport=MemoryTransport(self.network, self.endpoint), clock=self.clock.now)
 
-    def create_replica_transport(self, config: KvStoreConfig) -> ReplicaTransport:
+    def create_replica_transport(self, gossiper: AsyncGossiper) -> ReplicaTransport:
         """Create a replica transport that uses the simulated network."""
         return SimulatedReplicaTransport(self, self._rows)
 
@@ -197,7 +197,7 @@ class StoreMachine(Machine, Environment):
         return node
 
     async def listen(
-        self, config: KvStoreConfig, register: ServiceRegistrar, on_malformed: OnMalformed
+        self, address: str, gossiper: AsyncGossiper, register: ServiceRegistrar, on_malformed: OnMalformed
     ) -> tuple[str, StopCallback]:
         """Return a dummy listener, because simulated clients call the node's coordinator directly."""
 

@@ -262,3 +262,9 @@ async def closing_async(resource: Any) -> AsyncIterator[Any]:
         yield resource
     finally:
         await resource.close()
+
+
+def add_port(server: grpc.aio.Server, tls: Tls | None) -> str:
+    """Bind a server as an application would that does not use ``new_server`` and ``listen``."""
+    assert tls is not None
+    return f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', tls.server_credentials())}"

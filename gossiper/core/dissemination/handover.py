@@ -23,7 +23,7 @@ from gossiper.core.dissemination.rumours import BATCH_SECONDS, FANOUT, TIMER_TOL
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.messages import Farewell, GossipDigestAck2, Rumour, UserEvent
 from gossiper.core.state import ClusterState
-from gossiper.errors import CONNECTION_REFUSED
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
 
 #: The time after which an item is sent to further peers. It grows with the item's age until the node stops.
@@ -38,7 +38,7 @@ TRACKED_EVENTS_MAX: Final = 2048
 #: The number of local events without any acknowledgment at which the application must wait.
 UNACKNOWLEDGED_EVENTS_MAX: Final = 256
 #: The reasons of a failed send which show that no member of this cluster is running at the address.
-ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, "refused", "wrong_receiver"})
+ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, UNTRUSTED, "refused", "wrong_receiver"})
 
 _Item = UserEvent | None
 """A user event, or None for the local application states."""

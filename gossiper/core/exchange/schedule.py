@@ -51,6 +51,7 @@ class ExchangeSchedule:
 
     Attributes:
         seeds: The distinct endpoints of the seeds.
+        silent_seeds: The local ports that did not reply during startup, and have neither replied nor refused since.
         polled_peer: The member through which this node joined, until this node has caught up with the cluster.
     """
 
@@ -59,6 +60,7 @@ class ExchangeSchedule:
     ) -> None:
         self.due = math.inf
         self.seeds: tuple[str, ...] = ()
+        self.silent_seeds: dict[str, None] = {}
         self.polled_peer = first_peer
         self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
         self._next_peer: str | None = None
@@ -92,6 +94,10 @@ class ExchangeSchedule:
             peers.append(state.table.get_endpoint(int(self._rng.choice(unreachable_slots.tolist()))))
         if is_due:
             peers += self._choose_seed(peers[:1], live_count, len(unreachable_slots))
+            if (
+                self.silent_seeds
+            ):  # A stalled member leads a cluster of its own, and chance would take minutes to find it.
+                peers.append(self._rng.choice(list(self.silent_seeds)))
         return list(dict.fromkeys(peers))
 
     def _choose_seed(self, peers: list[str], live_count: int, unreachable_count: int) -> list[str]:

@@ -39,7 +39,7 @@ from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.roles import merge_job_runs
 from gossiper.core.state import merge_delta
 from gossiper.core.versions import Now
-from gossiper.errors import CONNECTION_REFUSED, JoinError, TransportError
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, JoinError, TransportError
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX
 
 #: The number of gossip intervals after which the SYN is sent again.
@@ -401,6 +401,8 @@ class ShadowRound:
             if is_seed or was_member:
                 return self._build_result(now, is_alone=True)
         attempts = [f"{peer} ({error or 'no reply yet'})" for peer, error in zip(self.targets, failures, strict=True)]
+        if failures and all(error and error.reason == UNTRUSTED for error in failures):
+            raise JoinError(f"cannot join cluster {config.cluster_name!r} through {attempts[0]}")
         if self._is_replacement_pending():
             raise JoinError(
                 f"cannot replace {config.replace}: reached no member of cluster {config.cluster_name!r} in "

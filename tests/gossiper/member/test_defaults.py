@@ -117,6 +117,17 @@ def test_workers_that_start_together_form_one_cluster_with_few_calls(
     run(scenario())
 
 
+@cluster_of(0)
+async def test_worker_that_starts_while_another_is_stalled_finds_it_when_it_resumes(cluster: Members) -> None:
+    seeds = ("127.0.0.1:7000-7063",)
+    first = await cluster.start_node("127.0.0.1:7000", seeds=seeds)
+    cluster.network.cut(first.endpoint, "127.0.0.1:7001")
+    second = await cluster.start_node("127.0.0.1:7001", seeds=seeds)
+    await asyncio.sleep(20)
+    cluster.network.heal_all()
+    await cluster.wait_until(lambda: second.is_alive(first.endpoint), 7)
+
+
 def list_endpoints(views: tuple[EndpointView, ...]) -> list[str]:
     return [view.endpoint for view in views]
 

@@ -14,8 +14,8 @@ import pytest
 from gossiper import GossipConfig, Gossiper
 from peerkit.forks import FORK_VARIABLE
 from peerkit.tls.ca import create_ca, issue_certificate
-from peerkit.tls.credentials import load_secret_tls
-from peerkit.tls.secret import generate_secret
+from peerkit.tls.credentials import SecretTls
+from peerkit.tls.secret import derive_key_material, generate_secret
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +67,7 @@ def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, tm
         assert parent.stdout is not None
         assert parent.stdout.readline() == b"\n"
         # Without a handshake, the parent itself would close the connection after a few seconds.
-        context = load_secret_tls((secret,)).ssl_context
+        context = SecretTls(derive_key_material([secret])).ssl_context
         with context.wrap_socket(socket.create_connection(address, timeout=30)) as connection:
             assert connection.recv(1000)  # the server has accepted the connection
             parent.stdin.write(b"\n")

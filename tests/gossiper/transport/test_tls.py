@@ -178,7 +178,7 @@ async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
             state = gossip_pb2.EndpointState(
                 endpoint="10.0.0.9:7000", generation=now, interval_ms=100, heartbeat=1, states_version=0
             )
-            async with open_raw_channel(a.endpoint, a.config.credentials()) as channel:
+            async with open_raw_channel(a.endpoint, a.credentials) as channel:
                 push: Any = channel.unary_unary("/gossiper.v1.GossipService/Deliver")
                 ack2 = gossip_pb2.GossipDigestAck2(sender=sender, states=[state])
                 await push(ack2.SerializeToString(), timeout=DEADLINE_SECONDS)
@@ -202,7 +202,7 @@ async def test_new_certificates_are_used_without_a_restart(authority: Authority)
         trusted.write_bytes(ca_bundle.partition(pem_footer)[0] + pem_footer)
         for tls in a_tls, b_tls:
             shutil.copy(trusted, tls)
-        a_credentials, b_credentials = a.config.credentials(), b.config.credentials()
+        a_credentials, b_credentials = a.credentials, b.credentials
         assert a_credentials is not None
         assert b_credentials is not None
         await wait_until(
