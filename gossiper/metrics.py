@@ -43,6 +43,8 @@ TEXTS: Final = MappingProxyType(
         "gossiper_echo_mismatches_total": "Probes that were answered by a different endpoint than the target.",
         "gossiper_certificate_seconds_left": "Seconds until this node's certificate expires, or a negative number if "
         "it has expired. Only reported with the setting tls.",
+        "gossiper_tls_files_rejected": "1 while a changed certificate, key, CA or deny list is invalid and therefore "
+        "not in effect, otherwise 0. Only reported with the setting tls.",
         "gossiper_log_records_dropped_total": "Log records that this process dropped because a log handler was slow.",
         "gossiper_internal_errors_total": "Unexpected exceptions, which indicate bugs. Their tracebacks are logged.",
         "gossiper_generations_not_persisted_total": "Generations that could not be written to disk.",

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from gossiper.errors import LocalStateError
 from peerkit.cli import CommandGroup, format_examples, output_option, print_result
 from peerkit.tls.errors import TlsError
+
+#: The longest validity of a certificate, which is that of the CA.
+_DAYS_MAX: Final = 3650
 
 _authority_option = click.option(
     "--authority",
@@ -27,9 +30,7 @@ _out_option = click.option(
     metavar="DIR",
     help="Output directory for ca.crt, tls.crt and tls.key.  [default: a subdirectory of the CA directory]",
 )
-_days_option = click.option(
-    "--days", type=click.FloatRange(0, 3650), default=365, show_default=True, help="Validity period in days."
-)
+_days_option = click.option("--days", type=float, default=365, show_default=True, help="Validity period in days.")
 
 
 @click.group(
@@ -109,6 +110,8 @@ def _translate_tls_errors() -> Iterator[None]:
 def _issue(
     authority: Path, target: Path, role: str, *, name: str, days: float, output: str, hosts: tuple[str, ...] = ()
 ) -> None:
+    if not 0 < days <= _DAYS_MAX:
+        raise click.BadParameter(f"expected more than 0 and at most {_DAYS_MAX}, got {days:g}", param_hint="--days")
     with _translate_tls_errors():
         from peerkit.tls.ca import issue_certificate  # noqa: PLC0415 - would slow down --help
 

@@ -593,10 +593,12 @@ class ProtocolRunner:
 
     def _collect_gauges(self) -> list[Sample]:
         monitors, table = self.engine.monitors, self.engine.state.table
-        seconds_left = None if self.tls is None else self.tls.seconds_left
-        certificate_samples = (
-            [] if seconds_left is None else [Sample("gossiper_certificate_seconds_left", seconds_left)]
-        )
+        certificate_samples = []
+        if self.tls is not None and (seconds_left := self.tls.seconds_left) is not None:
+            certificate_samples = [
+                Sample("gossiper_certificate_seconds_left", seconds_left),
+                Sample("gossiper_tls_files_rejected", float(self.tls.has_rejected_files)),
+            ]
 
         def collect() -> list[Sample]:
             liveness_codes = table.liveness[table.in_use & ~table.is_gone]

@@ -11,6 +11,7 @@ import os
 import re
 import urllib.parse
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, cast
 
@@ -36,14 +37,18 @@ def create_ca(directory: Path, cluster: str, *, renew: bool = False) -> None:
     """Create ``ca.crt`` and ``ca.key``. If ``renew`` is True, the old CA certificates are kept in ``ca.crt``.
 
     Raises:
-        TlsError: If a CA already exists and ``renew`` is False, or if the directory is not writable.
+        TlsError: If a CA exists and ``renew`` is False, if it is for another cluster, or if writing fails.
     """
     has_ca = (directory / CA_KEY_FILE).exists()
     if has_ca and not renew:
         raise TlsError(
             f"{directory} already contains a CA; use it, replace it with --renew, or choose another directory"
         )
-    old_certificates = (directory / CA_FILE).read_bytes() if has_ca else b""
+    old_certificates = b""
+    if has_ca:
+        old_certificates, old_ca, _ = _load_ca(directory)
+        if (old_cluster := _get_cluster_name(old_ca)) != cluster:
+            raise TlsError(f"{directory} contains the CA of cluster {old_cluster!r}, not of {cluster!r}")
     key = ec.generate_private_key(ec.SECP256R1())
     # Successive CAs of one cluster need distinct subject names.
     name = _make_name(f"{urllib.parse.quote(cluster, safe='')[:40]} {os.urandom(4).hex()}")
@@ -97,15 +102,12 @@ def issue_certificate(
         The identity in the new certificate.
 
     Raises:
-        TlsError: If the CA cannot be loaded, ``target`` holds a certificate for another cluster or role, a host is
-            invalid, or a file cannot be written.
+        TlsError: If the CA cannot be loaded, ``target`` holds a certificate for another cluster or role, an argument
+            is invalid, or a file cannot be written.
     """
-    try:
-        ca_bundle = (ca_directory / CA_FILE).read_bytes()
-        issuer = x509.load_pem_x509_certificate(ca_bundle)
-        issuer_key = serialization.load_pem_private_key((ca_directory / CA_KEY_FILE).read_bytes(), None)
-    except (OSError, ValueError) as error:
-        raise TlsError(f"cannot load a CA from {ca_directory} ({error}); create one with `gossiper tls init`") from None
+    if name and not name.strip("."):
+        raise TlsError(f"invalid name {name!r}: a part of a URI cannot consist only of dots")
+    ca_bundle, issuer, issuer_key = _load_ca(ca_directory)
     cluster = _get_cluster_name(issuer)
     old_identity = _read_identity(target / CERTIFICATE_FILE)
     if old_identity is not None and (old_identity.cluster, old_identity.role) != (cluster, role):
@@ -122,11 +124,21 @@ def issue_certificate(
         _make_builder(_make_name(name[:64]), issuer.subject, key, names, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages if role == NODE else usages[:1]), critical=False)
-        .sign(cast("ec.EllipticCurvePrivateKey", issuer_key), hashes.SHA256())
+        .sign(issuer_key, hashes.SHA256())
     )
     pem = certificate.public_bytes(serialization.Encoding.PEM)
     _write_files(target, {KEY_FILE: _encode_private_key(key), CERTIFICATE_FILE: pem, CA_FILE: ca_bundle})
     return cast("Identity", read_identity(certificate.public_bytes(serialization.Encoding.DER)))
+
+
+def _load_ca(directory: Path) -> tuple[bytes, x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Return the contents of ``ca.crt``, and the certificate and the key of the current CA."""
+    try:
+        ca_bundle = (directory / CA_FILE).read_bytes()
+        key = serialization.load_pem_private_key((directory / CA_KEY_FILE).read_bytes(), None)
+        return ca_bundle, x509.load_pem_x509_certificate(ca_bundle), cast("ec.EllipticCurvePrivateKey", key)
+    except (OSError, ValueError) as error:
+        raise TlsError(f"cannot load a CA from {directory} ({error}); create one with `gossiper tls init`") from None
 
 
 def _make_builder(
@@ -150,10 +162,11 @@ def _make_name(text: str) -> x509.Name:
 
 
 def _parse_host(text: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(text))
-    except ValueError:
-        pass
+    with suppress(ValueError):
+        address = ipaddress.ip_address(text)
+        if address.is_unspecified:
+            raise TlsError(f"no peer can call {text}; specify the address that the node advertises")
+        return x509.IPAddress(address)
     if not _HOST_NAME_PATTERN.fullmatch(text):
         if "*" in text:
             raise TlsError(f"invalid wildcard {text!r}: expected '*.' and at least two labels, as in '*.shop.internal'")

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, cast
@@ -104,7 +104,7 @@ class CertificateTls(Tls):
         self.directory = directory
         self._lock = threading.Lock()
         self._expiry_log_limiter = LogLimiter(interval_seconds=86_400.0)
-        self._deny_log_limiter = LogLimiter()
+        self._error_log_limiter = LogLimiter()
         self._next_check_at = 0.0
         self._advertised_hosts: frozenset[str] = frozenset()
         """The hosts that ``check_node`` has accepted, for which a new certificate must be valid too."""
@@ -113,7 +113,7 @@ class CertificateTls(Tls):
         self._reload_error = ""
         """The reason why the files on disk are not in use, or an empty string if they are."""
         self._deny_file_stats = _stat_files(directory, DENY_FILE)
-        self._deny_list = read_deny_list(directory, self._roles, self._files.identity.cluster, must_exist=False)
+        self._deny_list = read_deny_list(directory, self._roles, self._files.identity.cluster)
         if error := self._deny_list.error or self.rejection_reason:
             raise TlsError(error)
 
@@ -136,6 +136,12 @@ class CertificateTls(Tls):
     def seconds_left(self) -> float:
         """The number of seconds until the certificate, or one of the CAs above it, expires."""
         return self._refresh().validities[0].expires_at - time.time()
+
+    @property
+    def has_rejected_files(self) -> bool:
+        """Whether a file on disk is invalid, and therefore not in effect."""
+        self._refresh()
+        return bool(self._reload_error or self._deny_list.error)
 
     @property
     def rejection_reason(self) -> str:
@@ -224,6 +230,7 @@ class CertificateTls(Tls):
             try:
                 self._refresh_deny_list()
                 self._refresh_certificate()
+                self._report_file_error()
                 self._next_check_at = time.monotonic() + _RELOAD_INTERVAL_SECONDS
             finally:
                 self._lock.release()
@@ -233,16 +240,21 @@ class CertificateTls(Tls):
         file_stats = _stat_files(self.directory, DENY_FILE)
         if file_stats == self._deny_file_stats and not self._deny_list.error:
             return
-        # A file that vanishes, for example with its volume, must not readmit anybody.
-        cluster, has_entries = self._files.identity.cluster, bool(self._deny_list.subjects)
-        deny_list = read_deny_list(self.directory, self._roles, cluster, must_exist=has_entries)
-        if deny_list.error:
-            # A mistake in the file must neither readmit anybody nor keep its other entries from taking effect.
-            deny_list = DenyList(deny_list.subjects | self._deny_list.subjects, deny_list.error)
-            self._deny_log_limiter.log(logger, logging.ERROR, deny_list.error, "invalid deny list: %s", deny_list.error)
-        else:
-            logger.info("loaded a deny list with %d entries", len(deny_list.subjects))
-        self._deny_list, self._deny_file_stats = deny_list, file_stats
+        deny_list = read_deny_list(self.directory, self._roles, self._files.identity.cluster)
+        # Entries are only added. Otherwise a file that is invalid, missing or half written would readmit somebody.
+        subjects = self._deny_list.subjects | deny_list.subjects
+        if not deny_list.error:
+            logger.info("loaded the deny list; %d entries are in effect until the next restart", len(subjects))
+        self._deny_list, self._deny_file_stats = DenyList(subjects, deny_list.error), file_stats
+
+    def _report_file_error(self) -> None:
+        """Log each rejected version of the files immediately, and again for as long as it is there."""
+        if error := self._deny_list.error:
+            key = (DENY_FILE, *self._deny_file_stats)
+            self._error_log_limiter.log(logger, logging.ERROR, key, "the deny list is not fully in effect: %s", error)
+        if error := self._reload_error:
+            message = "cannot reload the TLS files, so the previous certificate and CAs stay in use: %s"
+            self._error_log_limiter.log(logger, logging.ERROR, (error, *self._file_stats), message, error)
 
     def _refresh_certificate(self) -> None:
         file_stats = _stat_files(self.directory, *_CERTIFICATE_FILES)
@@ -259,8 +271,6 @@ class CertificateTls(Tls):
             files = _load_files(self.directory, self._roles)
             _check_same_holder(self._files.identity, files.identity, self._advertised_hosts)
         except TlsError as error:
-            if str(error) != self._reload_error:
-                logger.warning("cannot reload the TLS files, so the previous certificate stays in use: %s", error)
             self._reload_error = str(error)
             if isinstance(error, _NotYetValidError):
                 return  # The issuer's clock is ahead, so try again at the next check.
@@ -325,16 +335,24 @@ def _load_files(directory: Path, roles: RoleMap) -> _Files:
         raise TlsError(f"{directory / KEY_FILE} is encrypted, which gRPC does not support; use `openssl pkey` on it")
     material = KeyMaterial(contents[KEY_FILE], contents[CERTIFICATE_FILE], contents[CA_FILE])
     path = _load_path(directory, material)
+    material = replace(material, ca_bundle=_sort_by_expiry(material.ca_bundle))
     identity = _load_identity(directory, path[0], roles)
     validities = _check_validities(directory, path)
     try:
-        _verify_as_peer(directory, is_server=identity.role == NODE)
+        _verify_as_peer(directory, material, is_server=identity.role == NODE)
     except ssl.SSLError as error:
         problem = getattr(error, "verify_message", error.reason)
         if "purpose" in problem:
             problem += "; it needs the usage `client auth`, and a node also `server auth`"
         raise TlsError(f"peers would reject {directory / CERTIFICATE_FILE}: {problem}") from None
-    return _Files(material, identity, validities, _make_ssl_context(directory, ssl.PROTOCOL_TLS_CLIENT))
+    return _Files(material, identity, validities, _make_ssl_context(directory, material, ssl.PROTOCOL_TLS_CLIENT))
+
+
+def _sort_by_expiry(ca_bundle: bytes) -> bytes:
+    """Return the CAs with the last to expire first. gRPC tries only the first of a CA's certificates."""
+    certificates = x509.load_pem_x509_certificates(ca_bundle)
+    certificates.sort(key=lambda certificate: certificate.not_valid_after_utc, reverse=True)
+    return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
 def _load_path(directory: Path, material: KeyMaterial) -> list[x509.Certificate]:
@@ -401,7 +419,7 @@ def _check_validities(directory: Path, path: list[x509.Certificate]) -> tuple[_V
     return tuple(sorted(validities, key=lambda validity: validity.expires_at))
 
 
-def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
+def _make_ssl_context(directory: Path, material: KeyMaterial, protocol: int) -> ssl.SSLContext:
     """Return an ``ssl`` context that uses the files in the same way as gRPC.
 
     Raises:
@@ -409,7 +427,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     """
     context = create_ssl_context(protocol)
     try:
-        context.load_verify_locations(directory / CA_FILE)
+        context.load_verify_locations(cadata=material.ca_bundle.decode())
     except ssl.SSLError:
         raise TlsError(f"{directory / CA_FILE} does not contain a PEM certificate") from None
     try:
@@ -420,7 +438,7 @@ def _make_ssl_context(directory: Path, protocol: int) -> ssl.SSLContext:
     return context
 
 
-def _verify_as_peer(directory: Path, *, is_server: bool) -> None:
+def _verify_as_peer(directory: Path, material: KeyMaterial, *, is_server: bool) -> None:
     """Verify the certificate in an in-memory TLS handshake, as a client's and, if ``is_server``, as a server's.
 
     Raises:
@@ -428,7 +446,8 @@ def _verify_as_peer(directory: Path, *, is_server: bool) -> None:
         SSLError: If the peer rejects the certificate.
     """
     client_context, server_context = (
-        _make_ssl_context(directory, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+        _make_ssl_context(directory, material, protocol)
+        for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
     )
     client_context.verify_mode = ssl.CERT_REQUIRED if is_server else ssl.CERT_NONE
     server_context.verify_mode = ssl.CERT_REQUIRED

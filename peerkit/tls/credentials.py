@@ -92,6 +92,11 @@ class Tls(ABC):
         return None
 
     @property
+    def has_rejected_files(self) -> bool:
+        """Whether a file on disk is invalid, and therefore not in effect."""
+        return False
+
+    @property
     def rejection_reason(self) -> str:
         """The reason why peers now reject these credentials, or "" if there is none."""
         return ""

@@ -38,13 +38,13 @@ class DenyList:
         return identity.key_id in self.subjects or identity.uri in self.subjects
 
 
-def read_deny_list(directory: Path, roles: RoleMap, cluster: str, *, must_exist: bool) -> DenyList:
-    """Return the deny list of ``cluster`` in ``directory``. Unless it ``must_exist``, a missing one is empty."""
+def read_deny_list(directory: Path, roles: RoleMap, cluster: str) -> DenyList:
+    """Return the deny list of ``cluster`` in ``directory``. A missing one is empty."""
     path = directory / DENY_FILE
     try:
         text = read_file(path).decode("utf-8-sig", errors="replace")
     except OSError as error:
-        if isinstance(error, FileNotFoundError) and not must_exist and not path.is_symlink():
+        if isinstance(error, FileNotFoundError) and not path.is_symlink():
             return DenyList()
         return DenyList(error=f"cannot read {path}: {error.strerror}")
     subjects, errors = set(), []

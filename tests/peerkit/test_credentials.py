@@ -132,7 +132,7 @@ def test_unusable_files_are_logged_once_and_the_old_certificate_is_kept(
     for _ in range(2):
         clock.now += 1
         assert tls.identity.name == "first"
-    assert [record.levelno for record in caplog.records] == [logging.WARNING]
+    assert [record.levelno for record in caplog.records] == [logging.ERROR]
 
 
 @pytest.mark.parametrize(("days_later", "keyword"), [(350.9999, None), (351.01, "expires"), (366, "expired")])

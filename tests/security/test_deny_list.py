@@ -45,6 +45,7 @@ from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.channels import ListenError, listen, new_server
+from peerkit.tls.ca import issue_certificate
 from peerkit.tls.certificates import CertificateTls
 from peerkit.tls.errors import TlsError
 
@@ -106,7 +107,7 @@ def test_uri_denies_every_key_and_a_certificate_denies_every_use_of_its_key(tls:
     write_deny_list(tls.directory, WEB_URI)
     assert list_denied(tls, WEB, new_key, same_key, APP) == [True, True, False, False]
     write_deny_list(tls.directory, WEB.pem.decode())
-    assert list_denied(tls, WEB, new_key, same_key, APP) == [True, False, True, False]
+    assert list_denied(CertificateTls(tls.directory), WEB, new_key, same_key, APP) == [True, False, True, False]
 
 
 def test_deny_list_may_have_comments_and_come_from_windows(tls: CertificateTls) -> None:
@@ -132,15 +133,54 @@ def test_uri_of_a_service_account_can_be_denied(tmp_path: Path) -> None:
     assert list_denied(tls, foreign.issue(ROOT, web), foreign.issue(ROOT, app)) == [True, False]
 
 
-def test_removing_an_entry_readmits_but_losing_the_file_does_not(tls: CertificateTls) -> None:
+def test_only_a_restart_readmits(tls: CertificateTls) -> None:
     write_deny_list(tls.directory, WEB_URI, APP_URI)
     assert list_denied(tls, WEB, APP) == [True, True]
-    write_deny_list(tls.directory, APP_URI)
-    assert list_denied(tls, WEB, APP) == [False, True]
+    (tls.directory / "deny.txt").write_text("")  # As for a moment during a copy.
+    assert list_denied(tls, WEB, APP) == [True, True]
     (tls.directory / "deny.txt").unlink()
-    assert list_denied(tls, WEB, APP) == [False, True]
+    assert list_denied(tls, WEB, APP) == [True, True]
+    write_deny_list(tls.directory, APP_URI)
+    assert list_denied(CertificateTls(tls.directory), WEB, APP) == [False, True]
+
+
+@pytest.mark.parametrize("name", ["deny.txt", "tls.key"])
+async def test_every_rejected_change_is_logged_and_shown_in_the_metrics(
+    tls: CertificateTls, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
     write_deny_list(tls.directory)
-    assert list_denied(tls, WEB, APP) == [False, False]
+    path = tls.directory / name
+    valid_text = path.read_text()
+    async with AsyncGossiper(make_config(tls.directory)) as member:
+        for text, expected in [("mistake", 1), (valid_text, 0)] * 2:
+            path.write_text(text)
+            values = {sample.name: sample.value for sample in member.metrics.samples()}
+            assert values["gossiper_tls_files_rejected"] == expected
+    await wait_until(lambda: sum(record.levelno == logging.ERROR for record in caplog.records) == 2)
+
+
+async def test_root_that_was_renewed_with_the_same_key_is_used_in_any_order(world: World, tmp_path: Path) -> None:
+    expired = foreign.issue_ca("root", key=ROOT.key, hours=(-1000, -1))
+    server, caller = (
+        foreign.mount_secret(tmp_path / name, [foreign.issue(ROOT, uri)], expired, ROOT)
+        for name, uri in (("server", NODE_URI), ("caller", CALLER_URI))
+    )
+    _, endpoint = await world.start_gossip(load_tls(server))
+    outcome = await ping(world.make_channels(load_tls(caller)), endpoint)
+    assert outcome.startswith("UNIMPLEMENTED")  # Both sides have accepted the handshake.
+
+
+@pytest.mark.parametrize(
+    "arguments", ["init other --renew", "client z --days nan", "client z --days 0", "client ..", "node 0.0.0.0"]
+)
+def test_tls_command_writes_nothing_that_cannot_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert gossiper_main(["tls", "init", "shop"]) == 0
+    files = {path: path.read_bytes() for path in tmp_path.rglob("*.*")}
+    assert gossiper_main(["tls", *arguments.split()]) != 0
+    assert {path: path.read_bytes() for path in tmp_path.rglob("*.*")} == files
 
 
 def test_deny_list_that_is_a_broken_link_prevents_the_start(tls: CertificateTls) -> None:
@@ -155,7 +195,7 @@ def test_change_that_keeps_the_size_and_the_modification_time_is_loaded(tls: Cer
         time.sleep(0.02)  # The clock of a file system is coarse.
         path.write_text(uri)
         os.utime(path, (0, 0))
-        assert list_denied(tls, WEB, APP) == [uri == WEB_URI, uri == APP_URI]
+        assert list_denied(tls, WEB, APP) == [True, uri == APP_URI]
 
 
 def test_deny_list_follows_the_symbolic_links_of_a_kubernetes_volume(tls: CertificateTls) -> None:
@@ -165,7 +205,7 @@ def test_deny_list_follows_the_symbolic_links_of_a_kubernetes_volume(tls: Certif
         (version / "deny.txt").write_text(uri)
         (tls.directory / "..data_tmp").symlink_to(version.name)
         (tls.directory / "..data_tmp").replace(tls.directory / "..data")
-        assert list_denied(tls, WEB, APP) == [uri == WEB_URI, uri == APP_URI]
+        assert list_denied(tls, WEB, APP) == [True, uri == APP_URI]
 
 
 INVALID_ENTRIES = {
@@ -210,8 +250,6 @@ def test_invalid_deny_list_readmits_nobody_and_its_valid_entries_apply(
     (record,) = caplog.records
     assert record.levelno == logging.ERROR
     assert "deny.txt" in record.message
-    write_deny_list(tls.directory, APP_URI)
-    assert list_denied(tls, WEB, APP) == [False, True]
 
 
 def test_renewal_leaves_the_deny_list_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,8 +287,6 @@ async def test_calls_of_a_denied_caller_are_ended_and_rejected(
     assert peer.ended.is_set()
     assert len(peer.requests) == 1
     assert (await ping_as(world.issue("spiffe://shop/node/other"), peer.endpoint)).startswith("OK")
-    write_deny_list(server)
-    assert await ping(channels, peer.endpoint) == "OK"
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
@@ -381,8 +417,6 @@ async def test_calls_to_a_denied_server_are_ended(world: World, make_entry: Make
         await anext(stream)
     assert "denied" in await ping(channels, peer.endpoint)
     assert len(peer.requests) == 1
-    write_deny_list(caller)
-    assert await ping(channels, peer.endpoint) == "OK"
 
 
 @pytest.mark.parametrize("caller", CALLERS)
@@ -435,7 +469,7 @@ async def test_member_with_a_denied_certificate_is_not_ready_until_it_has_a_new_
 
 
 @pytest.mark.slow
-async def test_denied_member_is_marked_down_and_returns_when_its_entry_is_removed(tmp_path: Path) -> None:
+async def test_denied_member_is_marked_down_and_returns_with_a_new_certificate(tmp_path: Path) -> None:
     """The denied node does not have the list, as if it had been stolen. The intervals are the real ones."""
     authority = Authority(tmp_path / "ca", "test")
     directories = {name: authority.issue(name) for name in "abc"}
@@ -449,7 +483,6 @@ async def test_denied_member_is_marked_down_and_returns_when_its_entry_is_remove
         await c.gossiper.publish({"color": "red"})
         await wait_until(lambda: get_alive_endpoints(c) == {c.gossiper.endpoint})
         assert not a.gossiper.members(where={"color": "red"})
-        for name in "ab":
-            write_deny_list(directories[name])
+        issue_certificate(tmp_path / "ca", directories["c"], "node", name="new", hosts=["127.0.0.1"])
         await nodes.wait_until_alive(a, b, c)
         await wait_until(lambda: a.gossiper.members(where={"color": "red"}))
