@@ -96,7 +96,7 @@ def build_summary(results: Json) -> str:
 
 def build_sections(results: Json) -> dict[str, str]:
     """Return the Markdown of each generated section, by name."""
-    machine = max((result["environment"] for result in results.values()), key=lambda machine: machine["date"])
+    machine = min((result["environment"] for result in results.values()), key=lambda machine: machine["date"])
     sections = {name: result["markdown"] for name, result in results.items()}
     return sections | {"summary": build_summary(results), "environment": f"> {format_environment(machine)}"}
 
