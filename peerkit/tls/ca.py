@@ -105,8 +105,8 @@ def issue_certificate(
         TlsError: If the CA cannot be loaded, ``target`` holds a certificate for another cluster or role, an argument
             is invalid, or a file cannot be written.
     """
-    if name and not name.strip("."):
-        raise TlsError(f"invalid name {name!r}: a part of a URI cannot consist only of dots")
+    if name.startswith("."):  # The name is a part of the URI, and by default also the name of the directory.
+        raise TlsError(f"invalid name {name!r}: it must not start with a dot")
     ca_bundle, issuer, issuer_key = _load_ca(ca_directory)
     cluster = _get_cluster_name(issuer)
     old_identity = _read_identity(target / CERTIFICATE_FILE)

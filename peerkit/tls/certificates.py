@@ -363,9 +363,12 @@ def _load_path(directory: Path, material: KeyMaterial) -> list[x509.Certificate]
     """
     for name, content in ((CA_FILE, material.ca_bundle), (CERTIFICATE_FILE, material.chain)):
         try:
-            x509.load_pem_x509_certificates(content)
+            count = len(x509.load_pem_x509_certificates(content))
         except PARSE_ERRORS:
-            raise TlsError(f"{directory / name} does not contain valid PEM certificates") from None
+            count = -1
+        # The parser skips a certificate that is cut off, so an interrupted copy would silently remove a CA.
+        if count != content.count(b"BEGIN CERTIFICATE"):
+            raise TlsError(f"{directory / name} does not contain valid PEM certificates, or is cut off")
     try:
         path = find_path(material.chain, material.ca_bundle)
         check_key(path[0])

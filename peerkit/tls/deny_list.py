@@ -47,6 +47,8 @@ def read_deny_list(directory: Path, roles: RoleMap, cluster: str) -> DenyList:
         if isinstance(error, FileNotFoundError) and not path.is_symlink():
             return DenyList()
         return DenyList(error=f"cannot read {path}: {error.strerror}")
+    if not path.is_file():
+        return DenyList(error=f"{path} is not a regular file")
     subjects, errors = set(), []
     for match in _ENTRY_PATTERN.finditer(text):
         if match[0].startswith("#"):

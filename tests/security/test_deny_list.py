@@ -159,6 +159,16 @@ async def test_every_rejected_change_is_logged_and_shown_in_the_metrics(
     await wait_until(lambda: sum(record.levelno == logging.ERROR for record in caplog.records) == 2)
 
 
+def test_bundle_that_is_cut_off_is_rejected_as_a_whole(tls: CertificateTls) -> None:
+    (tls.directory / "ca.crt").write_bytes(ROOT.pem + foreign.issue_ca("second").pem[:-100])
+    assert tls.has_rejected_files
+
+
+def test_deny_list_must_be_a_regular_file(tls: CertificateTls) -> None:
+    os.mkfifo(tls.directory / "deny.txt")
+    assert tls.has_rejected_files
+
+
 async def test_root_that_was_renewed_with_the_same_key_is_used_in_any_order(world: World, tmp_path: Path) -> None:
     expired = foreign.issue_ca("root", key=ROOT.key, hours=(-1000, -1))
     server, caller = (
