@@ -159,6 +159,7 @@ class FakeScheduler:
 @dataclass
 class FakeRepairService:
     config = RepairConfig()
+    credentials = None
     updates: Sequence[RepairUpdate] = (STARTING, STREAMING, STREAMING, COMPLETED)
     error: Exception | None = None
     """The error to raise after the last update, if any."""

@@ -27,7 +27,7 @@ from antientropy import (
 from antientropy.core.diff.locator import Locator
 from antientropy.core.modes import Strategy
 from antientropy.testing.transport import MemoryPeerTransport, serve
-from peerkit.rpc.channels import listen
+from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.fake_network import MemoryNetwork
 
 Store = MemoryRowStore | LmdbRowStore
@@ -174,7 +174,7 @@ async def grpc_cluster(*stores: Store, config: RepairConfig | None = None) -> As
     settings = config or RepairConfig()
     async with AsyncExitStack() as stack:
         for store in stores:
-            server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+            server = new_server(calls_max=1000, tls=settings.credentials())
             endpoint = await listen(server, "127.0.0.1:0", settings.credentials())
             cluster.ring.endpoints.append(endpoint)
             service = RepairService({"kv": store}, RingMembership(endpoint, cluster.ring), settings)
