@@ -3,7 +3,7 @@
 Use ``AsyncGossiper`` with asyncio and ``Gossiper`` everywhere else. Both are configured with ``GossipConfig``. The
 protocol logic is in ``gossiper.core``.
 
-The public names are imported lazily, so that commands that only query a node do not pay for importing numpy.
+The public names are imported lazily, so that commands that only query a node do not pay for importing the protocol.
 """
 
 from importlib import import_module

@@ -11,14 +11,15 @@ twice belongs on a leader (see ``gossiper.core.leadership``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+import heapq
+from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import lru_cache
+from itertools import repeat
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
-from xxhash import xxh3_64_digest, xxh3_64_intdigest
+from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.events import EndpointView, Event, StateChanged, Where, matches
@@ -29,21 +30,12 @@ from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
-#: The number of buckets that are ranked at a time. With numpy, a small block is as cheap to rank as one bucket.
-BUCKETS_PER_BLOCK: Final = 64
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
 #: How long a known member owns keys after a restart, while this node waits for a member to reach it.
 UNJUDGED_INTERVALS: Final = 3
 
 _LOCATION_KEYS: Final = (ApplicationState.DC, ApplicationState.RACK)
-#: The constants of the splitmix64 finalizer (Steele, Lea and Flood, 2014).
-_GOLDEN_GAMMA: Final = np.uint64(0x9E3779B97F4A7C15)
-_MIX_STEPS: Final = (
-    (np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)),
-    (np.uint64(27), np.uint64(0x94D049BB133111EB)),
-)
-_LAST_SHIFT: Final = np.uint64(31)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,26 +67,40 @@ class Candidates:
     def __init__(self, members: Iterable[EndpointView]) -> None:
         views = tuple(members)
         self.endpoints = tuple(view.endpoint for view in views)
-        locations = [(view.get(ApplicationState.DC), view.get(ApplicationState.RACK)) for view in views]
-        self._racks = _number_groups(locations)
-        self._datacenters = _number_groups(datacenter for datacenter, _ in locations)
-        digests = b"".join(xxh3_64_digest(endpoint.encode()) for endpoint in self.endpoints)
-        self._hashes = np.frombuffer(digests, dtype=">u8").astype(np.uint64)
-        self._get_block = lru_cache(BUCKETS // BUCKETS_PER_BLOCK)(self._rank_block)
+        self._racks: dict[tuple[str | None, str | None], list[bytes]] = {}
+        """The encoded endpoints in each data center and rack."""
+        for view in views:
+            location = (view.get(ApplicationState.DC), view.get(ApplicationState.RACK))
+            self._racks.setdefault(location, []).append(view.endpoint.encode())
+        self._names = {endpoint.encode(): endpoint for endpoint in self.endpoints}
+        self._rankings: dict[int, tuple[str, ...]] = {}
+        """The first owners of each bucket that has been looked up, so at most ``BUCKETS`` entries."""
 
     def find_owners(self, key: str, count: int) -> tuple[str, ...]:
         """Return the ``count`` highest-ranked endpoints for ``key``."""
-        block, offset = divmod(xxh3_64_intdigest(key.encode()) % BUCKETS, BUCKETS_PER_BLOCK)
-        return self._get_block(block, min(count, len(self.endpoints)))[offset]
+        bucket = xxh3_64_intdigest(key.encode()) % BUCKETS
+        ranking = self._rankings.get(bucket, ())
+        if len(ranking) < min(count, len(self.endpoints)):
+            ranking = self._rank(bucket, count)
+            self._rankings[bucket] = ranking
+        return ranking[:count]
 
-    def _rank_block(self, block: int, count: int) -> list[tuple[str, ...]]:
-        buckets = np.arange(block * BUCKETS_PER_BLOCK, (block + 1) * BUCKETS_PER_BLOCK, dtype=np.uint64)
-        order = np.argsort(_compute_scores(buckets[:, np.newaxis], self._hashes), axis=1)[:, ::-1]
-        if count > 1 and self._racks.any():
-            rack_turns = _count_earlier(self._racks[order]) * len(self.endpoints)
-            turns = rack_turns + _count_earlier(rack_turns + self._datacenters[order])
-            order = np.take_along_axis(order, np.argsort(turns, axis=1, kind="stable"), axis=1)
-        return [tuple(self.endpoints[member] for member in members) for members in order[:, :count].tolist()]
+    def _rank(self, bucket: int, count: int) -> tuple[str, ...]:
+        """Return the first ``count`` owners of ``bucket``. A member's score is its hash, seeded with the bucket."""
+        finalists = []
+        for (datacenter, _), members in self._racks.items():
+            scores = map(xxh3_64_intdigest, members, repeat(bucket))
+            for rack_turn, (score, member) in enumerate(heapq.nlargest(count, zip(scores, members, strict=True))):
+                finalists.append((score, member, datacenter, rack_turn))
+
+        # The best member of every rack precedes the second best of any. Within such a turn, the data centers alternate.
+        datacenter_turns: Counter[tuple[int, str | None]] = Counter()
+        turns = {}
+        for _, member, datacenter, rack_turn in sorted(finalists, reverse=True):
+            turns[self._names[member]] = (rack_turn, datacenter_turns[rack_turn, datacenter])
+            datacenter_turns[rack_turn, datacenter] += 1
+        # The sort is stable, so the score decides between members with the same turn.
+        return tuple(sorted(turns, key=turns.__getitem__)[:count])
 
 
 class Owners:
@@ -186,29 +192,3 @@ class Owners:
 def _is_candidate(view: EndpointView, where: Where, *, serving: bool | None) -> bool:
     is_member = view.status == Status.NORMAL
     return is_member and matches(view, where) and serving in (None, view.serving)
-
-
-def _number_groups(names: Iterable[Hashable]) -> NDArray[np.intp]:
-    """Return a number for each name, counting from 0. Equal names get equal numbers."""
-    numbers: dict[Hashable, int] = {}
-    return np.array([numbers.setdefault(name, len(numbers)) for name in names], dtype=np.intp)
-
-
-def _count_earlier(groups: NDArray[np.intp]) -> NDArray[np.intp]:
-    """Return, for each element, the number of equal elements that precede it in its row."""
-    order = np.argsort(groups, axis=1, kind="stable")
-    positions = np.arange(groups.shape[1])
-    is_first = np.diff(np.take_along_axis(groups, order, axis=1), axis=1, prepend=-1) != 0
-    counts = np.empty_like(groups)
-    np.put_along_axis(counts, order, positions - np.maximum.accumulate(positions * is_first, axis=1), axis=1)
-    return counts
-
-
-def _compute_scores(buckets: NDArray[np.uint64], hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Return the score of each member for each bucket. The highest score ranks first."""
-    scores = buckets + hashes * _GOLDEN_GAMMA
-    for shift, factor in _MIX_STEPS:
-        scores ^= scores >> shift
-        scores *= factor
-    scores ^= scores >> _LAST_SHIFT
-    return scores

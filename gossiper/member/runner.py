@@ -20,8 +20,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-import numpy as np
-
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import Status
 from gossiper.core.effects import (
@@ -601,14 +599,12 @@ class ProtocolRunner:
             ]
 
         def collect() -> list[Sample]:
-            liveness_codes = table.liveness[table.in_use & ~table.is_gone]
+            counts = Counter(table.liveness[table.in_use & ~table.is_gone].tolist())
             return [
                 *certificate_samples,
                 *(
-                    Sample("gossiper_members", float(count), (("liveness", str(liveness)),))
-                    for liveness, count in zip(
-                        LIVENESS, np.bincount(liveness_codes, minlength=len(LIVENESS)), strict=True
-                    )
+                    Sample("gossiper_members", float(counts[code]), (("liveness", str(liveness)),))
+                    for code, liveness in enumerate(LIVENESS)
                 ),
                 Sample("gossiper_local_health_score", float(monitors.health.score)),
                 Sample("gossiper_monitored", float(len(monitors.watches.targets))),
