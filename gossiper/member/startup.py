@@ -43,9 +43,6 @@ logger = get_logger(__name__)
 #: The maximum number of attempts to contact a seed that routes back to this node. Each retry is immediate and uses a
 #: new connection, because the seed may be a service name or a load balancer with other nodes behind it.
 SELF_CONTACT_ATTEMPTS_MAX: Final = 8
-#: How far the generation may be ahead of the wall clock before a warning is logged. A larger gap means that the clock
-#: was set back.
-CLOCK_BEHIND_WARNING_SECONDS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,6 +303,9 @@ def _exclude_alias(shadow: ShadowRound, alias: str) -> None:
 def _choose_generation(identity: HostIdentity, verdict: ShadowResult, now: Now, files: MemberFiles) -> int:
     """Return a generation that is greater than all of this node's earlier generations.
 
+    A generation in the future is no evidence of a wrong clock, because each start raises it however soon it follows
+    the last one. Only a comparison with the clocks of peers is.
+
     Raises:
         LocalStateError: The generation is so far in the future that peers would reject it.
     """
@@ -318,13 +318,6 @@ def _choose_generation(identity: HostIdentity, verdict: ShadowResult, now: Now, 
                 f"wrong: the next generation is {ahead_seconds / 86_400:.1f} days ahead of the other nodes' clocks, "
                 "and they accept at most one day; run `gossiper generation reset` on that directory, or wait"
             )
-    behind_seconds = generation - int(now.wall)
-    if behind_seconds > 0:
-        # A restart within the same second does not indicate a wrong clock.
-        level = logging.WARNING if behind_seconds > CLOCK_BEHIND_WARNING_SECONDS else logging.INFO
-        logger.log(
-            level, "clock_behind generation=%d seconds=%d: the generation is in the future", generation, behind_seconds
-        )
     return generation
 
 

@@ -250,3 +250,14 @@ def test_member_that_restarts_with_longer_interval_is_not_convicted() -> None:
                 assert observer.is_alive(member.endpoint)
 
     run(scenario())
+
+
+@cluster_of(2)
+async def test_quick_restarts_do_not_warn_about_the_clock(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
+    """Each start raises the generation, so a script that runs often has generations in the future."""
+    caplog.set_level("INFO")
+    script = cluster.nodes[1]
+    for _ in range(6):
+        await cluster.stop(script)
+        script = await cluster.restart(script)
+    assert not [message for message in caplog.messages if "clock" in message]
