@@ -12,7 +12,9 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 
 import asyncio
 import errno
+import ipaddress
 import os
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -165,6 +167,7 @@ class GrpcTransport:
         get_aliases: Callable[[str], Sequence[str]] = lambda _endpoint: (),
     ) -> None:
         self._listen = listen
+        self._port_range = frozenset(expand_port_range(listen))
         self._metrics = metrics
         self._coder = MessageCoder(metrics)
         self._services = tuple(services)
@@ -312,6 +315,10 @@ class GrpcTransport:
         if self.cut_off:
             await asyncio.sleep(timeout_seconds)
             raise TransportError(f"the request to {peer} timed out", reason="deadline", retriable=True)
+        # A starting member calls every port of its range. Nearly all are closed, and a channel for each would cost
+        # several times the rest of the start.
+        if peer in self._port_range and peer not in self._channels.endpoints and _is_port_closed(peer):
+            raise _make_transport_error(peer, grpc.StatusCode.UNAVAILABLE, os.strerror(errno.ECONNREFUSED))
         try:
             return await self._channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
         except UntrustedPeerError as error:
@@ -374,6 +381,19 @@ class GrpcTransport:
         while self.cut_off:  # noqa: ASYNC110 - callers usually time out first, so an event would not help
             await asyncio.sleep(_OUTAGE_POLL_SECONDS)
         return get_peer_host(context.peer())
+
+
+def _is_port_closed(endpoint: str) -> bool:
+    """Return True if a connection to an IP address of this machine is refused immediately. This never blocks."""
+    host, port = parse_endpoint(endpoint)
+    try:
+        family = socket.AF_INET6 if isinstance(ipaddress.ip_address(host), ipaddress.IPv6Address) else socket.AF_INET
+        with socket.socket(family) as connection:
+            connection.setblocking(False)
+            errors = (connection.connect_ex((host, port)), connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+    except (ValueError, OSError):  # For example, the host is a name. gRPC finds out what is behind it.
+        return False
+    return errno.ECONNREFUSED in errors
 
 
 def _call_unary(kind: str, data: bytes, entry: _PeerChannel, timeout_seconds: float) -> Awaitable[bytes]:

@@ -976,3 +976,20 @@ async def test_processes_with_the_same_settings_share_a_range_of_ports(grpc_harn
     assert port < int(second.rpartition(":")[2]) <= port + 9
     with pytest.raises(LocalStateError, match="range"):
         await grpc_harness.start(listen=f"{first}-{port}")
+
+
+async def test_closed_port_in_own_range_is_refused_without_a_channel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A starting member calls every port of its range, and a channel for each would cost more than the start."""
+    first, second = (GrpcTransport("127.0.0.1:25600-25663", metrics=GossipMetrics()) for _ in range(2))
+    try:
+        await first.start(reply_to)
+        endpoint = await second.start(reply_to)
+        assert await first.send(endpoint, SYN, TIMEOUT_SECONDS)
+        await second.stop(0)
+        await first.disconnect(endpoint)
+        monkeypatch.delattr(grpc.aio, "insecure_channel")
+        with pytest.raises(TransportError) as raised:
+            await first.send(endpoint, SYN, TIMEOUT_SECONDS)
+        assert (raised.value.reason, raised.value.retriable) == (CONNECTION_REFUSED, True)
+    finally:
+        await asyncio.gather(first.stop(0), second.stop(0))
