@@ -47,6 +47,13 @@ def test_clusters_form_in_plaintext_and_with_a_secret() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
+def test_footprint_of_a_member_is_compared_with_a_bare_server() -> None:
+    result = run_benchmark("footprint", "--repetitions=1")
+    assert result["cpu_ratio"] == result["member_cpu_seconds"] / result["server_cpu_seconds"] > 0
+    assert result["extra_mb"] > 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     with store.store_cluster(tmp_path) as cluster:
         results = store.measure([cluster], clients=2, seconds=0.3)
