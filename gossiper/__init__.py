@@ -89,9 +89,10 @@ __all__ = [
     "format_explanation",
 ]
 
+#: The modules are imported in this order until one has the name, so those that every member needs come first.
 _PUBLIC_NAME_MODULES = (
-    *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs", "explain.text"),
-    *("core.application_states", "core.events", "core.messages", "core.owners"),
+    *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs"),
+    *("core.application_states", "core.events", "core.messages", "core.owners", "explain.text"),
 )
 
 

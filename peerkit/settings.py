@@ -6,7 +6,6 @@ All problems are reported together, each with its key and the values that are al
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import math
 import os
 import re
@@ -170,6 +169,8 @@ def hide_secrets(text: str) -> str:
 
 
 def _describe_unknown_key(key: str, fields: Mapping[str, object]) -> str:
+    import difflib  # noqa: PLC0415 - only an error needs it
+
     matches = difflib.get_close_matches(key, list(fields), n=1, cutoff=_SUGGESTION_SIMILARITY_MIN)
     return (
         f"unknown key; did you mean {matches[0]}?" if matches else f"unknown key; allowed: {', '.join(sorted(fields))}"

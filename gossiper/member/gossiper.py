@@ -22,8 +22,6 @@ from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
 from gossiper.core.messages import PROTOCOL_VERSION, EchoReply, EchoRequest, Liveness, Sender, UserEvent
 from gossiper.errors import DeliveryError, LifecycleError, PublishError, TransportError
-from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
-from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
@@ -39,6 +37,8 @@ from gossiper.transport.base import Transport
 
 if TYPE_CHECKING:
     import grpc.aio
+
+    from gossiper.explain.explanation import Explanation, ProbeResult
 
 #: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
 SETTLED_POLLS_MIN: Final = 3
@@ -481,6 +481,9 @@ class AsyncGossiper(GossiperBase):
                 address was reused, or ``timeout_seconds`` is not above 0.
             NotRunningError: The gossiper has not been started.
         """
+        # Most members never explain anything, so they should not pay for this import.
+        from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint  # noqa: PLC0415
+
         runner = self._runner
         timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
         name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint), runner.recorder.changes)
@@ -515,6 +518,8 @@ class AsyncGossiper(GossiperBase):
 
     async def _probe(self, endpoint: str, timeout_seconds: float) -> ProbeResult | None:
         """Probe ``endpoint`` without changing the engine's state. Return None if the endpoint is this node."""
+        from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, ProbeResult  # noqa: PLC0415 - see explain()
+
         if endpoint == self.endpoint:
             return None
         view = self.member(endpoint)

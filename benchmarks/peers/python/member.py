@@ -17,7 +17,7 @@ import time
 
 LIBRARY, BLOCK_SECONDS, SECRET_FILE, LISTEN, *SEEDS = sys.argv[1:]
 #: The modules that gossiper would import on first use, during the start.
-LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc", "gossiper.explain.text")
+LATE_IMPORTS = ("gossiper.member.gossiper", "gossiper.transport.grpc")
 LATE_SECRET_IMPORTS = (
     "cryptography.x509",
     "cryptography.hazmat.primitives.kdf.hkdf",
