@@ -984,7 +984,7 @@ async def test_closed_port_in_own_range_is_refused_without_a_channel(monkeypatch
     try:
         await first.start(reply_to)
         endpoint = await second.start(reply_to)
-        assert await first.send(endpoint, SYN, TIMEOUT_SECONDS)
+        assert isinstance(await first.send(endpoint, SYN, TIMEOUT_SECONDS), GossipDigestAck)
         await second.stop(0)
         await first.disconnect(endpoint)
         monkeypatch.delattr(grpc.aio, "insecure_channel")
