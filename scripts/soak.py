@@ -2,8 +2,9 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value stores, overloaded
-clusters and sharded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
+simulates N / 10 schedules of faults, N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value
+stores, overloaded clusters and sharded clusters. It also checks that the memory use of real nodes stays constant over
+50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -28,6 +29,8 @@ EXPENSIVE_SIMULATIONS = (["--store"], ["--overload"], ["--sharded"])
 SEEDS_PER_STORE = 20
 #: The number of gossip simulations per simulation of leadership.
 SEEDS_PER_LEADERSHIP = 4
+#: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
+SEEDS_PER_SCHEDULE = 10
 #: The number of client requests per seed in the memory test, for a default total of one million.
 CALLS_PER_SEED = 50
 
@@ -46,10 +49,12 @@ def main() -> int:
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
     reduced_count = str(max(1, options.seeds // SEEDS_PER_STORE))
+    schedule_count = str(max(1, options.seeds // SEEDS_PER_SCHEDULE))
     commands = [
         [*pytest, *property_test_files],
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
         [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
+        [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
         [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
         *([*simulation, "--count", reduced_count, *flags] for flags in EXPENSIVE_SIMULATIONS),
