@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 DATACENTER_DEFAULT: Final = "datacenter1"
 RACK_DEFAULT: Final = "rack1"
-DIGEST_FORMS: Final = ("compact", "plain")
 #: Wildcard addresses, which a node can listen on but cannot advertise.
 _WILDCARD_HOSTS: Final = frozenset({"0.0.0.0", "::"})
 _DAY_SECONDS: Final = 86_400
@@ -36,7 +35,6 @@ _SETTING_BY_KEY: Final = {"DC": "datacenter", "RACK": "rack"}
 #: The allowed values of each enumerated setting.
 _SETTING_CHOICES: Final = {
     "initial_status": ("NORMAL", "BOOT"),
-    "digest_form": DIGEST_FORMS,
     "failure_detection": ("monitors", "heartbeats"),
 }
 #: The inclusive minimum and maximum of each numeric setting.
@@ -90,11 +88,10 @@ class GossipConfig(SecuritySettings):
             otherwise in every fifth. Default: 1.
         quiet_keys: The keys of application states that change frequently and should therefore spread only in rounds.
             Default: only LOAD.
-        digest_form: The digest encoding: "compact", which is used with peers that support it, or "plain", for tools
-            that only understand protobuf. Default: "compact".
         failure_detection: With "monitors", four peers watch each node and three must agree that it is down. With
             "heartbeats", each node decides independently from gossiped heartbeats, as in Cassandra. That needs an
-            exchange in every interval, and one probe of every other node. Default: "monitors".
+            exchange in every interval, and one probe of every other node. All nodes of a cluster must use the same
+            method. Default: "monitors".
         phi_threshold: The suspicion level above which a node is suspected. A value of 8 corresponds to a silence that
             a healthy node exceeds with a probability of 10^-8. Default: 8.
         acceptable_pause_seconds: How long a process may pause without being suspected. Default: 3.
@@ -160,7 +157,6 @@ class GossipConfig(SecuritySettings):
     # Gossip
     interval_seconds: float = 1.0
     quiet_keys: tuple[str, ...] = ()
-    digest_form: str = "compact"
 
     # Failure detection
     failure_detection: str = "monitors"

@@ -16,6 +16,8 @@ STATES_BYTES_MAX: Final = 128 * 1024
 STATES_PER_MESSAGE_MAX: Final = 4_096
 #: The upper bound for integers in messages. They are stored as int64 and must not overflow when added.
 INTEGER_MAX: Final = 2**62
+#: The largest number of buckets into which an exchange divides the endpoint table. It is a power of two.
+BUCKETS_MAX: Final = 256
 #: The maximum hop count of a rumour. About 7 hops reach 10,000 endpoints, so a rumour at this limit is looping.
 HOPS_MAX: Final = 64
 #: The maximum number of convictions, suspects or targets of an indirect probe in one message.

@@ -12,11 +12,10 @@ TEXTS: Final = MappingProxyType(
     {
         "gossiper_members{liveness}": "Members that this node considers alive, suspect, down or unknown (not yet "
         "confirmed), including itself. Members that have left are not counted.",
-        "gossiper_messages_total{kind,form,direction}": "Gossip messages. kind is syn, ack, ack2, rumour, farewell, "
+        "gossiper_messages_total{kind,direction}": "Gossip messages. kind is syn, ack, ack2, rumour, farewell, "
         "removal, receipt, watch, heartbeat, echo_request, echo_reply, indirect_echo_request, indirect_echo_ack, "
-        "suspicion, view_request or view_reply. form is compact, plain, or unknown if the message could not be "
-        "decoded. direction is sent or received.",
-        "gossiper_message_bytes_total{kind,form,direction}": "Size of gossip messages in bytes, before compression.",
+        "suspicion, view_request or view_reply. direction is sent or received.",
+        "gossiper_message_bytes_total{kind,direction}": "Size of gossip messages in bytes, before compression.",
         "gossiper_refused_total{reason}": "Messages from peers that were rejected.",
         "gossiper_refused_entries_total{reason}": "Entries that were rejected in otherwise valid messages.",
         "gossiper_send_failures_total{reason}": "Requests that received no reply.",
@@ -24,9 +23,8 @@ TEXTS: Final = MappingProxyType(
         "resend their contents.",
         "gossiper_channels": "Open gRPC channels to peers.",
         "gossiper_rounds_total": "Gossip rounds run by this node.",
-        "gossiper_exchanges_total{kind}": "Digest exchanges, by encoding (compact or plain).",
-        "gossiper_exchanges_ended_plain_total": "Compact exchanges that fell back to the plain encoding. They count as "
-        "both kinds in gossiper_exchanges_total.",
+        "gossiper_exchanges_total{kind}": "Digest exchanges that this node has completed. kind is equal if the "
+        "checksums matched, and otherwise different. In a cluster at rest, only equal grows.",
         "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
         "gossiper_job_failures_total": "Exceptions raised by the application's leader jobs and event callbacks.",
@@ -34,7 +32,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "
         "deliver state changes later, but some nodes miss the user events.",
-        "gossiper_monitored": "Members whose heartbeat stream this node watches. It is normally 1.",
+        "gossiper_monitored": "Members whose heartbeats this node rates by phi. With monitors, it is normally 1.",
         "gossiper_suspects": "Members that this node is investigating, because they do not reply or a peer suspects "
         "them.",
         "gossiper_local_health_score": "Local health score, from 0 (healthy) to 8. A higher score makes this node "
@@ -58,7 +56,7 @@ class GossipMetrics(Metrics):
     def __init__(self) -> None:
         super().__init__(TEXTS)
 
-    def count_message(self, kind: str, form: str, direction: str, size_bytes: int) -> None:
+    def count_message(self, kind: str, direction: str, size_bytes: int) -> None:
         """Count one message and its size."""
-        self.increment("gossiper_messages_total", kind=kind, form=form, direction=direction)
-        self.increment("gossiper_message_bytes_total", size_bytes, kind=kind, form=form, direction=direction)
+        self.increment("gossiper_messages_total", kind=kind, direction=direction)
+        self.increment("gossiper_message_bytes_total", size_bytes, kind=kind, direction=direction)

@@ -49,18 +49,12 @@ class ApplicationState(StrEnum):
     RPC_READY = "RPC_READY"
     INTERNAL_ADDRESS_AND_PORT = "INTERNAL_ADDRESS_AND_PORT"
     NET_VERSION = "NET_VERSION"
-    CAPABILITIES = "CAPABILITIES"
     REMOVED_BY = "REMOVED_BY"
     REPLACES = "REPLACES"
     HEALTH = "HEALTH"
     LEADERSHIP = "LEADERSHIP"
     JOB_RUNS = "JOB_RUNS"
 
-
-#: The token in CAPABILITIES that advertises support for compact digests.
-COMPACT: Final = "compact"
-#: The token in CAPABILITIES of a member that detects failures from gossiped heartbeats, and is nobody's monitor.
-HEARTBEATS: Final = "heartbeats"
 
 #: The keys that only the gossiper may write. The application may publish all other keys.
 MANAGED_KEYS: Final = frozenset(
@@ -69,7 +63,6 @@ MANAGED_KEYS: Final = frozenset(
         ApplicationState.HOST_ID,
         ApplicationState.INTERNAL_ADDRESS_AND_PORT,
         ApplicationState.NET_VERSION,
-        ApplicationState.CAPABILITIES,
         ApplicationState.REMOVED_BY,
         ApplicationState.REPLACES,
         ApplicationState.HEALTH,

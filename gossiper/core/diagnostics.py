@@ -24,9 +24,8 @@ from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import Effect, Warn
 from gossiper.core.events import EndpointJoined, EndpointView, Event
 from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.messages import AddressedRequest, EchoRequest, Request
+from gossiper.core.messages import AddressedRequest, EchoRequest, Liveness, Request
 from gossiper.core.state import ClusterState
-from gossiper.core.table import NO_PEER, LivenessCode
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 #: An address is reported as unreachable after this many intervals or this many seconds, whichever is longer.
@@ -77,7 +76,7 @@ class Diagnostics:
                 f"cannot reach {state.endpoint}, or could not several times recently. Check firewalls and packet loss"
             )
             effects.append(Warn("convicted", text))
-        ahead_seconds = int(table.generation[state.local_slot]) - now.wall
+        ahead_seconds = table.local.generation - now.wall
         if ahead_seconds > GENERATION_AHEAD_SECONDS_MAX and not self._has_reported_clock:
             self._has_reported_clock = True
             text = (
@@ -86,8 +85,8 @@ class Diagnostics:
                 "`gossiper generation reset` on their data directories, and restart them"
             )
             effects.append(Warn("clock_set_back", text))
-        live_count = len(state.live_slots())
-        if self.was_probed or not live_count or table.is_gone[state.local_slot]:
+        live_count = len(state.peers.live)
+        if self.was_probed or not live_count or table.local.is_gone:
             self._unprobed_since = math.inf
         elif self._unprobed_since == math.inf:
             self._unprobed_since = now.monotonic
@@ -108,7 +107,7 @@ class Diagnostics:
         """Return a warning if ``events`` show that two long-running clusters have merged."""
         joined_views = [event.new for event in events if isinstance(event, EndpointJoined)]
         settled_views = [view for view in joined_views if _is_settled(view) and view.status not in GONE_STATUSES]
-        if not settled_views or not _is_settled(self._state.get_view(self._state.local_slot)):
+        if not settled_views or not _is_settled(self._state.table.get_view(self._state.table.local)):
             return []
         text = (
             f"{settled_views[0].endpoint} joined after running for {_uptime_seconds(settled_views[0]):.0f} s: "
@@ -120,8 +119,8 @@ class Diagnostics:
     def record_failure(self, peer: str, request: Request, reason: str) -> list[Effect]:
         """Record a failed request, and return a warning if such requests to ``peer`` have failed for too long."""
         table, now = self._state.table, self._state.now.monotonic
-        slot = table.find_slot(peer)
-        if slot is None or reason == "busy":
+        member = table.get(peer)
+        if member is None or reason == "busy":
             return []
         kind: type[Request] | str = type(request)
         if reason == "wrong_receiver" and isinstance(request, AddressedRequest):
@@ -136,9 +135,7 @@ class Diagnostics:
                 f"named {self._state.cluster_name!r}, give one of them a different `cluster_name`"
             )
         elif isinstance(request, EchoRequest):
-            has_contacted_us = (
-                table.received_from[slot] == NO_PEER and now - table.received_at[slot] < self._timeout_seconds
-            )
+            has_contacted_us = now - member.running_at < self._timeout_seconds and member.heartbeat_source == peer
             if not has_contacted_us or failing_seconds <= self._timeout_seconds:
                 return []
             text = (
@@ -147,10 +144,10 @@ class Diagnostics:
             )
         else:
             is_responsive = (
-                table.liveness[slot] == LivenessCode.ALIVE
-                and now - table.replied_at[slot] < EXCHANGE_FAILURE_WARNING_SECONDS
+                member.liveness is Liveness.ALIVE
+                and now - member.replied_at < EXCHANGE_FAILURE_WARNING_SECONDS
                 # Large messages are the first to time out when either process is slow.
-                and not (self._health.score or table.health_score[slot])
+                and not (self._health.score or member.health_score)
             )
             if not is_responsive:
                 del self._failing_since[peer, kind]  # The peer is down or slow, so restart the timer when it returns.

@@ -232,6 +232,13 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
+class Disconnect:
+    """Make the following ``Send`` effects to ``peer`` use a new connection. Calls in progress continue."""
+
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
 class OpenWatch:
     """Open a heartbeat stream from ``peer``. Report HeartbeatReceived for each message, and finally WatchEnded."""
 
@@ -311,6 +318,7 @@ class Warn:
 Effect = (
     SendReply
     | Send
+    | Disconnect
     | OpenWatch
     | CloseWatch
     | SendHeartbeat

@@ -25,10 +25,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, TypeVar
 
-import numpy as np
-
 from gossiper.core.application_states import (
-    COMPACT,
     INITIAL_STATUSES,
     JOINED_STATUSES,
     SILENT_STATUSES,
@@ -81,15 +78,22 @@ from gossiper.core.endpoints import Networks
 from gossiper.core.events import EndpointAlive, EndpointJoined, Event
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
-from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.failure_detector import NormalModel
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
-from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION
-from gossiper.core.liveness.monitors import MONITOR_COUNT, PROBES_IN_FLIGHT_MAX, Monitors
+from gossiper.core.liveness.detection import FailureDetection
+from gossiper.core.liveness.heartbeats import HEARTBEAT_PARTNERS, LOCAL_PAUSE_SECONDS, GossipedHeartbeats
+from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION, LocalHealth
+from gossiper.core.liveness.monitors import Monitors
 from gossiper.core.liveness.opinions import build_view_reply
+from gossiper.core.liveness.probes import Probes
+from gossiper.core.liveness.timeouts import Timeouts
 from gossiper.core.messages import (
-    SHADOW_GENERATION,
+    ALL_BUCKETS,
+    NO_BUCKETS,
+    PROTOCOL_VERSION,
+    STARTUP_GENERATION,
     AddressedRequest,
     EchoReply,
     EchoRequest,
@@ -101,6 +105,7 @@ from gossiper.core.messages import (
     Heartbeat,
     IndirectEchoAck,
     IndirectEchoRequest,
+    Liveness,
     Receipt,
     Removal,
     Request,
@@ -110,29 +115,15 @@ from gossiper.core.messages import (
     ViewRequest,
     WatchRequest,
 )
-from gossiper.core.overlay import Overlay
 from gossiper.core.owners import Owners
 from gossiper.core.participation import Participation
 from gossiper.core.protocol import check_protocol_version
 from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
 from gossiper.limits import HEALTH_SCORE_MAX
 
-#: The number of heartbeat intervals that the failure detector keeps per endpoint.
-PHI_WINDOW_SIZE: Final = 1000
-#: The CAPABILITIES values of a node with and without support for compact digests.
-CAPABILITIES: Final = f"plain,{COMPACT}"
-CAPABILITIES_PLAIN: Final = "plain"
-#: The number of neighbors of a member that relies on gossiped heartbeats. With fewer, they spread more slowly.
-HEARTBEAT_PARTNERS: Final = 32
-#: A longer gap between rounds means that this process was paused. Heartbeats that arrived meanwhile are still unread,
-#: so it convicts nobody on gossiped heartbeats for this long afterward. This is Cassandra's ``max_local_pause``.
-LOCAL_PAUSE_SECONDS: Final = 5.0
-#: The cap on that time without monitors. A pause must be noticed before it can make phi exceed the threshold.
-LOCAL_PAUSE_INTERVALS_MAX: Final = 10
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
 ANNOUNCE_PEERS_MAX: Final = 16
 #: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
@@ -150,8 +141,7 @@ class EngineConfig:
     interval_ms: int
     phi_threshold: float = 8.0
     acceptable_pause_seconds: float = 3.0
-    uses_monitors: bool = False
-    """Whether monitors detect failures. Otherwise this node decides alone, from the heartbeats in digests."""
+    failure_detection: str = "monitors"
     seeds: tuple[str, ...] = ()
     known_peers: Mapping[str, str] = field(default_factory=dict)
     """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
@@ -191,64 +181,65 @@ class GossipEngine:
             expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
             raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
         interval_seconds = config.interval_ms / 1000
-        windows = ArrivalWindows(
-            size=PHI_WINDOW_SIZE, first_interval_seconds=2 * interval_seconds, interval_seconds_max=2 * interval_seconds
-        )
-        detector = PhiAccrualFailureDetector(threshold=config.phi_threshold, model=ExponentialModel(), windows=windows)
+        uses_monitors = config.failure_detection == Monitors.name
         self.config = config
         self.state = ClusterState(
-            detector,
-            endpoint=config.endpoint,
-            cluster_name=config.cluster_name,
-            now=now,
+            Sender(
+                config.cluster_name,
+                PROTOCOL_VERSION,
+                config.endpoint,
+                STARTUP_GENERATION,
+                failure_detection=config.failure_detection,
+            ),
+            config.interval_ms,
+            now,
+            neighbor_count=FANOUT if uses_monitors else HEARTBEAT_PARTNERS,
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
-            uses_monitors=config.uses_monitors,
         )
+        self.health = health = LocalHealth(interval_seconds)
+        self._probes = Probes(self.state, rng)
+        self.detection: FailureDetection
+        if uses_monitors:
+            timeouts = Timeouts(self.state, health, config.phi_threshold, NormalModel(config.acceptable_pause_seconds))
+            self.detection = Monitors(self.state, self._probes, timeouts, rng, self._may_watch)
+        else:
+            self.detection = GossipedHeartbeats(self.state, self._probes, phi_threshold=config.phi_threshold)
         self.local = LocalEndpoint(self.state, config.interval_ms)
         self.local.start(generation, values)
-        self.state.claim_host_id()
         self.state.restore_peers(config.known_peers, config.saved_peers)
-        self.state.drain_events()
-        self.overlay = Overlay(self.state, max(FANOUT, MONITOR_COUNT) if config.uses_monitors else HEARTBEAT_PARTNERS)
-        self.monitors = Monitors(
-            self.state,
-            self.overlay,
-            interval_seconds,
-            rng,
-            phi_threshold=config.phi_threshold,
-            acceptable_pause_seconds=config.acceptable_pause_seconds,
-        )
-        health = self.monitors.health
-        self._rumours = Rumours(self.state, self.overlay, health, quiet_keys=config.quiet_keys)
+        self.state.table.drain_events()
+        self._rumours = Rumours(self.state, self.state.overlay, health, quiet_keys=config.quiet_keys)
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
-        self._recipients = Recipients(self.state, self.overlay, config.reported_peers, interval_seconds, rng)
+        self._recipients = Recipients(self.state, self.state.overlay, config.reported_peers, interval_seconds, rng)
         self.handover = Handover(self.state, self._recipients)
         self.user_events = UserEvents(self.state, self._rumours, self.handover)
-        supports_compact = COMPACT in (values.get(ApplicationState.CAPABILITIES) or "").split(",")
         self._participation = Participation(
             self.state, interval_seconds, found_members=config.found_members, search_intervals=config.search_intervals
         )
         self._participation.update()
         self.owners = Owners(self.state, self._participation)
         self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
-        self._digests = DigestExchange(self.state, rng, compact=supports_compact)
+        self._digests = DigestExchange(self.state, self.detection, rng)
         first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
         self.is_introduced = first_peer is None
         """Whether a member has received this node's state, and has afterward reported the members that it knows.
 
         Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
         """
-        self.schedule = ExchangeSchedule(self.state, self.overlay, health, rng, first_peer=first_peer)
+        self.schedule = ExchangeSchedule(
+            self.state,
+            self.state.overlay,
+            health,
+            rng,
+            first_peer=first_peer,
+            needs_every_round=self.detection.needs_every_round,
+        )
         self._set_seeds(config.seeds)
         self._is_watched = False
         self._rng = rng
         self._last_round_at = now.monotonic
         self._round_due = math.inf
-        self._local_pause_seconds = LOCAL_PAUSE_SECONDS
-        if not config.uses_monitors:
-            self._local_pause_seconds = min(LOCAL_PAUSE_SECONDS, LOCAL_PAUSE_INTERVALS_MAX * interval_seconds)
-        self._no_conviction_until = -math.inf
         self._wake_at = math.inf
 
     @property
@@ -266,14 +257,15 @@ class GossipEngine:
         """The latest heartbeat of this node."""
         return self.local.heartbeat
 
+    def get_deadline_multiplier(self, peer: str) -> float:
+        """Return the factor that extends the deadline of a call. A slow peer must handle abandoned calls too."""
+        return max(self.health.multiplier, self.detection.get_multiplier(self.state.table.get(peer)))
+
     def split_peers_by_ack(self, version: int) -> tuple[list[str], list[str]]:
         """Split the live peers into those that have acknowledged the local ``version`` and those that have not."""
-        table, slots = self.state.table, self.state.live_slots()
-        has_version = table.acked_local_version[slots] >= version
-        informed_peers, uninformed_peers = (
-            [table.get_endpoint(slot) for slot in group.tolist()] for group in (slots[has_version], slots[~has_version])
-        )
-        return informed_peers, uninformed_peers
+        peers = self.state.peers.live
+        informed_peers = [peer.endpoint for peer in peers if peer.acked_local_version >= version]
+        return informed_peers, [peer.endpoint for peer in peers if peer.acked_local_version < version]
 
     def handle(self, event: EngineEvent, now: Now) -> list[Effect]:
         """Process one event. ``now.monotonic`` must never decrease between calls.
@@ -287,26 +279,25 @@ class GossipEngine:
             LifecycleError: If the current status does not allow the operation. No state has changed.
             NotRunningError: If this node has stopped.
         """
-        self.state.now = now
-        health_score = self.monitors.health.score
+        self.state.table.now = now
+        health_score = self.health.score
         self._detect_pause()
         effects = self._dispatch(event)
-        if self.monitors.health.score > health_score and self._is_watched and not isinstance(event, RoundDue):
+        effects += self.detection.handle(event)
+        if self.health.score > health_score and self._is_watched and not isinstance(event, RoundDue):
             # The overdue round may be queued behind many messages, and the watcher must learn that this node is slow.
             effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
-        if self.state.claims or self.state.needs_new_generation or self.state.host_id_winner:
+        if self.state.claims or self.state.needs_new_generation or self.state.hosts.winner:
             effects += self.local.handle_claims()
-        if self.state.changed_verdicts and not self.stopped:
-            slots = map(self.state.table.find_slot, self.state.changed_verdicts)
-            self.monitors.verify_convictions(slot for slot in slots if slot is not None)
         effects += self._run_timers()
-        effects += self._send_probes()
-        changes = self.state.drain_events()
+        if not self.stopped:
+            effects += self._probes.send_waiting()
+        changes = self.state.table.drain_events()
         self._participation.update()
         self.leadership.handle_events(changes)
         leader_changes, leadership_effects = self.leadership.step()
         effects += leadership_effects
-        changes += self.state.drain_events()
+        changes += self.state.table.drain_events()
         self.owners.handle_events(changes)
         effects += self._diagnostics.handle_events(changes) if changes else []
         effects += self._spread_changes(event, changes)
@@ -320,7 +311,7 @@ class GossipEngine:
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
         """Queue rumours for what has changed, and adapt the digest exchanges and the heartbeat stream to it."""
-        verdicts, self.state.changed_verdicts = self.state.changed_verdicts, {}
+        verdicts = self.state.table.drain_verdicts()
         source, rumour = _get_origin(event)
         is_poll = source == self.schedule.polled_peer and isinstance(getattr(event, "request", None), GossipDigestSyn)
         if is_poll and isinstance(event, ReplyReceived):
@@ -330,21 +321,22 @@ class GossipEngine:
                 has_news=has_news or not self.is_introduced, deadline_fraction=event.deadline_fraction
             )
         # A change that arrives as a rumour has probably reached the other members too.
-        if self._digests.has_found_difference or ((changes or verdicts) and rumour is None):
-            self._digests.has_found_difference = False
+        if (changes or verdicts) and rumour is None:
             self.schedule.record_difference()
         if self.stopped or not (changes or verdicts or is_poll):
             return []
         if not isinstance(event, LeaveRequested):
-            skips_joins = is_poll or not self._may_watch
+            skips_joins = is_poll or not self._may_watch()
             self._rumours.queue_changes(changes, verdicts, source=source, received=rumour, skips_joins=skips_joins)
-        return self.monitors.replace_lost_watch() if self._may_watch else []
+        return self.detection.handle_changes(verdicts)
 
-    @property
     def _may_watch(self) -> bool:
-        """False while this node joins together with many others, because the rings keep changing."""
-        is_admitted = bool(self.state.table.verdict.item(self.state.local_slot))
-        return self.schedule.polled_peer is None or (is_admitted and not self.monitors.is_cluster_forming())
+        """Return False while this node is stopped, or joins together with many others, which changes the rings."""
+        if self.stopped:
+            return False
+        return self.schedule.polled_peer is None or (
+            self.state.table.local.verdict > 0 and not self.state.is_cluster_forming
+        )
 
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -358,12 +350,12 @@ class GossipEngine:
         rejections, self.state.rejected = self.state.rejected, Counter()
         return [Count("gossiper_refused_entries_total", *entry) for entry in rejections.items()]
 
-    def _dispatch(self, event: EngineEvent) -> list[Effect]:  # noqa: PLR0912 - One case per event.
+    def _dispatch(self, event: EngineEvent) -> list[Effect]:
         match event:
             case RoundDue(late_seconds):
                 return [] if self.stopped else self._run_round(late_seconds)
-            case TimerDue():
-                return []  # Timers run after every event.
+            case TimerDue() | HeartbeatReceived() | WatchEnded():
+                return []  # The timers run, and the failure detection observes, after every event.
             case RequestReceived(request):
                 return self._handle_request(request)
             case ReplyReceived():
@@ -371,10 +363,6 @@ class GossipEngine:
                 return self._handle_reply(event)
             case SendFailed():
                 return self._handle_send_failure(event)
-            case HeartbeatReceived(peer, heartbeat):
-                return self.monitors.handle_heartbeat(peer, heartbeat)
-            case WatchEnded(peer, reason):
-                return self.monitors.handle_watch_end(peer, reason)
             case GenerationPersisted(generation):
                 self.local.handle_generation_persisted(generation)
                 self.schedule.record_difference()
@@ -399,7 +387,7 @@ class GossipEngine:
 
     def _run_round(self, late_seconds: float) -> list[Effect]:
         """Run one gossip round: push the next heartbeat, check all endpoints and exchange digests if that is due."""
-        state, now, health = self.state, self.state.now.monotonic, self.monitors.health
+        state, now, health = self.state, self.state.now.monotonic, self.health
         paused_seconds = now - self._last_round_at
         self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
@@ -407,23 +395,19 @@ class GossipEngine:
         effects: list[Effect] = [*self.local.tick()]
         if self._is_watched:
             effects.append(SendHeartbeat(self._build_heartbeat(Heartbeat)))
-        if paused_seconds > max(self._local_pause_seconds, 2 * self.config.interval_ms / 1000):
-            # This process was paused, so every peer falsely appears to have been silent.
-            self._no_conviction_until = now + self._local_pause_seconds
+        if paused_seconds > max(LOCAL_PAUSE_SECONDS, 2 * self.config.interval_ms / 1000):
             text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
-        if now >= self._no_conviction_until:
-            state.convict_silent(only_unknown=state.uses_monitors)
         state.remove_expired()
         self.leadership.start_round()
-        self.owners.start_round()
+        self.owners.review_unjudged()
         effects += self._diagnostics.check(is_convicted=self._participation.is_convicted)
         effects += self.local.persist_if_due()
-        state.table.probed_this_round[:] = False
-        effects += self.monitors.start_round(may_watch=self._may_watch)
+        self._probes.start_round()
+        effects += self.detection.start_round()
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
-        is_in_doubt = paused_seconds > self.monitors.base_timeout_seconds / 2 or self._participation.is_convicted
-        if is_in_doubt or self.overlay.silent_slots:
+        is_in_doubt = paused_seconds > self.detection.base_timeout_seconds / 2 or self._participation.is_convicted
+        if is_in_doubt or self.state.overlay.silent:
             self.schedule.record_difference()
         return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
 
@@ -433,36 +417,33 @@ class GossipEngine:
             peers = list(dict.fromkeys((*peers, last_peer)))
         effects: list[Effect] = []
         for peer in peers:
-            effects.append(Send(peer, self._digests.build_syn(peer)))
+            effects.append(self._start_exchange(peer))
             if self.config.min_members > 1 and self._participation.is_cut_off and self.leadership.has_resigned:
                 # If only the replies are lost, no exchange delivers this node's resignation.
                 effects.append(Send(peer, Rumour(self.state.sender, (self._build_local_state(),))))
         return effects
 
+    def _start_exchange(self, peer: str) -> Send:
+        # A node that is catching up expects differences, so checksums would only cost it another round trip.
+        return Send(peer, self._digests.build_syn(ALL_BUCKETS if peer == self.schedule.polled_peer else NO_BUCKETS))
+
     def _build_heartbeat(self, message_type: type[_Beat]) -> _Beat:
-        return message_type(
-            self.state.sender, self.heartbeat, self.local.heartbeat_age_ms(), self.monitors.health.score
-        )
+        return message_type(self.state.sender, self.heartbeat, self.health.score)
 
     def _detect_pause(self) -> None:
         """Record a local pause if the current event arrives long after a round was due."""
         is_late = self.state.now.monotonic > self._round_due and not self.stopped
-        if is_late and self.monitors.health.record_delay(self._round_due, self.state.now.monotonic):
+        if is_late and self.health.record_delay(self._round_due, self.state.now.monotonic):
             self._round_due = math.inf  # Record each pause only once.
-
-    @property
-    def grace_seconds(self) -> float:
-        """The seconds left in the grace period after a local pause, during which missing heartbeats are ignored."""
-        return max(0.0, self._no_conviction_until - self.state.now.monotonic)
 
     def _run_timers(self) -> list[Effect]:
         """Run all timers that are due, regardless of which event is being handled."""
         effects: list[Effect] = []
         due = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
-        if self.monitors.due <= due and not self.stopped:
-            effects += self.monitors.step()
+        if self.detection.due <= due and not self.stopped:
+            effects += self.detection.step()
         if self.schedule.due <= due and not self.stopped:
-            effects += [Send(peer, self._digests.build_syn(peer, is_plain=True)) for peer in self.schedule.poll()]
+            effects += [self._start_exchange(peer) for peer in self.schedule.poll()]
         return effects
 
     def _send_rumours(self) -> list[Effect]:
@@ -482,29 +463,12 @@ class GossipEngine:
             effects += self.handover.step()
         due = self.handover.due
         if not self.stopped:
-            due = min(due, self.monitors.due, self._rumours.due, self.schedule.due)
+            due = min(due, self.detection.due, self._rumours.due, self.schedule.due)
             due = min(due, self.leadership.due, self._participation.due)
         if due < self._wake_at:
             self._wake_at = due
             effects.append(WakeAt(due))
         return effects
-
-    def _send_probes(self) -> list[Effect]:
-        """Return probes for endpoints that appear to be running but are not marked alive, at most once per round."""
-        table = self.state.table
-        if self.stopped or not np.count_nonzero(table.needs_probe):
-            return []
-        # Leave half of the budget to investigations, because invented endpoints can use up this part.
-        free_capacity = PROBES_IN_FLIGHT_MAX // 2 - int(np.count_nonzero(table.probe_generation))
-        if free_capacity <= 0:
-            return []
-        slots = self.state.probe_candidates().tolist()
-        # Randomize the order, because peers learned of the same endpoints and would all probe the same one first.
-        return [
-            effect
-            for slot in self._rng.sample(slots, min(free_capacity, len(slots)))
-            for effect in self.monitors.probe(slot)
-        ]
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -519,15 +483,16 @@ class GossipEngine:
     def _dispatch_request(self, request: Request) -> list[Effect]:
         match request:
             case GossipDigestSyn():
-                if request.sender.generation == SHADOW_GENERATION:
+                if request.sender.generation == STARTUP_GENERATION:
                     self._recipients.record_newcomer(request.sender.endpoint)
-                return self._digests.handle_syn(request, self.monitors.health.score)
+                effects, has_updates = self._digests.handle_syn(request, self.health.score)
+                if has_updates:
+                    self.schedule.record_difference()
+                return effects
             case GossipDigestAck2():
                 return [SendReply(Receipt(self._apply_push(request)))]
             case Rumour():
                 new_count = self._apply_push(request)
-                if self.state.is_live_member(request.sender.endpoint):
-                    self.monitors.handle_convictions(request.convictions)
                 return [SendReply(Receipt(new_count)), *self.user_events.handle_rumour(request)]
             case Farewell(sender, state) | Removal(sender, state):
                 return [SendReply(Receipt(self.state.apply([state], sender.endpoint, solicited=False)))]
@@ -538,16 +503,10 @@ class GossipEngine:
                 self._record_probe(generation)
                 self._is_watched = True
                 return [SendReply(self._build_heartbeat(Heartbeat))]
-            case IndirectEchoRequest():
-                self.monitors.handle_indirect_probe(request)
-                return [SendReply(Receipt())]
-            case IndirectEchoAck():
-                return [SendReply(Receipt()), *self.monitors.handle_indirect_ack(request)]
-            case Suspicion():
-                self.monitors.handle_suspicion(request)
+            case IndirectEchoRequest() | IndirectEchoAck() | Suspicion():
                 return [SendReply(Receipt())]
             case ViewRequest():
-                return [SendReply(build_view_reply(self.state, self.monitors, request))]
+                return [SendReply(build_view_reply(self.state, self.detection, request))]
 
     def _record_probe(self, generation: int) -> None:
         if generation == self.generation:
@@ -557,9 +516,10 @@ class GossipEngine:
 
     def _record_contact(self, sender: Sender) -> None:
         """Have the sender of a message probed if it is not alive, so that one of its first contacts admits it."""
-        table, slot = self.state.table, self.state.table.find_slot(sender.endpoint)
-        if self.state.uses_monitors and slot is not None and sender.generation == table.generation.item(slot) > 0:
-            self.state.request_probe(slot)
+        member = self.state.table.get(sender.endpoint, sender.generation)
+        if member is not None and member.generation:
+            self.state.peers.record_call(member)
+            self._probes.request(member)
 
     def _apply_push(self, push: GossipDigestAck2 | Rumour) -> int:
         updated_count = self.state.apply(push.states, push.sender.endpoint, solicited=False)
@@ -570,22 +530,18 @@ class GossipEngine:
     def _address_to_receiver(self, effect: Effect) -> Effect:
         """Return ``effect`` with the peer's host id as its receiver, so that any other node at that address rejects it.
 
-        Compact digests between live members omit the host id. A foreign node has a different census, so it learns
-        nothing from them.
+        A checksum for a live member omits the host id. A foreign node learns nothing from it, and rejects what follows.
         """
         if not isinstance(effect, Send) or not isinstance(effect.request, AddressedRequest):
             return effect
-        peer, request, table = effect.peer, effect.request, self.state.table
-        slot = table.find_slot(peer)
-        is_stateless = isinstance(request, Rumour) and not request.states
-        if slot is None or self._is_last_seed(peer):
-            return Send(peer, request)
-        if is_stateless and peer in self._recipients.newcomers:
-            return Send(peer, request)  # The table may still hold the previous node at this address.
-        compact = request.compact if isinstance(request, GossipDigestSyn) else None
-        if compact is not None and table.liveness[slot] == LivenessCode.ALIVE:
+        peer, request, member = effect.peer, effect.request, self.state.table.get(effect.peer)
+        if member is None or self._is_last_seed(peer):
             return effect
-        return Send(peer, replace(request, receiver=self.state.get_host_id(slot) or ""))
+        if isinstance(request, Rumour) and not request.states and peer in self._recipients.newcomers:
+            return effect  # The table may still hold the previous node at this address.
+        if isinstance(request, GossipDigestSyn) and not request.buckets.indexes and member.liveness is Liveness.ALIVE:
+            return effect
+        return Send(peer, replace(request, receiver=member.host_id or ""))
 
     def _is_last_seed(self, peer: str) -> bool:
         """Return True if ``peer`` is a seed and all other seeds, which may include this node, are down or unknown.
@@ -593,14 +549,13 @@ class GossipEngine:
         A member that lost its data directory rejoins through a live seed. If no seed is live, the member starts its own
         cluster under a new host id. Contacting the last seed regardless of its host id lets the two clusters merge.
         """
-        table = self.state.table
-        other_seeds = (table.find_slot(seed) for seed in self.schedule.seeds if seed != peer)
+        other_seeds = (self.state.table.get(seed) for seed in self.schedule.seeds if seed != peer)
         return peer in self.schedule.seeds and all(
-            slot is None or table.liveness[slot] == LivenessCode.DOWN for slot in other_seeds
+            seed is None or seed.liveness is Liveness.DOWN for seed in other_seeds
         )
 
     def _check_receiver(self, receiver: str) -> None:
-        if receiver not in {"", self.state.get_host_id(self.state.local_slot)}:
+        if receiver not in {"", self.state.table.local.host_id}:
             raise PeerProtocolError(
                 "wrong_receiver", "the message is for another node that previously had this address"
             )
@@ -613,6 +568,12 @@ class GossipEngine:
                 "cluster_mismatch", f"expected cluster name {self.config.cluster_name!r}, got {sender.cluster_name!r}"
             )
         check_protocol_version(sender)
+        if sender.failure_detection != self.config.failure_detection:
+            raise PeerProtocolError(
+                "failure_detection",
+                f"the cluster uses {self.config.failure_detection!r}, but {sender.endpoint} uses "
+                f"{sender.failure_detection!r}; give all nodes the same setting",
+            )
         if sender.endpoint == self.config.endpoint:
             if sender.generation == self.generation:
                 raise PeerProtocolError("came_back", "this node contacted itself through a seed that resolves to it")
@@ -622,9 +583,10 @@ class GossipEngine:
 
     def _record_call_duration(self, event: ReplyReceived) -> None:
         if isinstance(event.request, EchoRequest | IndirectEchoRequest | IndirectEchoAck | Suspicion) or (
-            isinstance(event.reply, GossipDigestAck) and event.reply.compact and not event.reply.states
+            isinstance(event.reply, GossipDigestAck)
+            and not (isinstance(event.request, GossipDigestSyn) and event.request.buckets.indexes)
         ):
-            self.monitors.health.record_call(event.deadline_fraction)
+            self.health.record_call(event.deadline_fraction)
 
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
@@ -632,13 +594,13 @@ class GossipEngine:
             self._diagnostics.record_reply(peer, request)
         if not isinstance(reply, Receipt):
             if reply.sender.cluster_name != self.config.cluster_name:
-                return self._handle_send_failure(SendFailed(peer, request, "cluster_mismatch"))
+                return self._reject_reply(SendFailed(peer, request, "cluster_mismatch"))
             if not self.state.is_allowed(reply.sender.endpoint):
-                return self._handle_send_failure(SendFailed(peer, request, "not_allowed"))
+                return self._reject_reply(SendFailed(peer, request, "not_allowed"))
             try:
                 check_protocol_version(reply.sender)
             except PeerProtocolError as error:
-                failure_effects = self._handle_send_failure(SendFailed(peer, request, error.reason))
+                failure_effects = self._reject_reply(SendFailed(peer, request, error.reason))
                 return [Warn(f"{peer} {error.reason}", f"rejected a reply from {peer}: {error}"), *failure_effects]
         self._participation.record_reply(peer)
         self.schedule.silent_seeds.pop(peer, None)
@@ -646,80 +608,83 @@ class GossipEngine:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
                 fraction = event.deadline_fraction * self.schedule.get_deadline_factor(peer)
                 effects = self._handle_ack(peer, syn, ack, was_fast=fraction < SLOW_CALL_FRACTION)
-                if ack.sender.endpoint == peer:
-                    self.state.record_ack(ack, min(HEALTH_SCORE_MAX, int(fraction / SLOW_CALL_FRACTION)))
+                member = self.state.table.get(peer, ack.sender.generation)
+                if ack.sender.endpoint == peer and member is not None and member.is_alive:
+                    delay_score = min(HEALTH_SCORE_MAX, int(fraction / SLOW_CALL_FRACTION))
+                    self.state.peers.record_reply(member, max(ack.health_score, delay_score))
                 return effects
             case EchoRequest() as probe, EchoReply() as echo:
                 return self._handle_probe_reply(peer, probe, echo)
-            case IndirectEchoRequest() as indirect_probe, _:
-                self.monitors.handle_request_result(peer, indirect_probe, is_acknowledged=True)
             case GossipDigestAck2() | Rumour() | Farewell() as push, Receipt() as receipt:
                 return self._handle_receipt(peer, push, receipt)
         return []
 
     def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck, *, was_fast: bool) -> list[Effect]:
-        if self.stopped or ack.sender.generation == SHADOW_GENERATION:
+        if self.stopped or ack.sender.generation == STARTUP_GENERATION:
             return []
         if ack.deferred:
             self._participation.record_deferred_states()
-        else:
+        elif not ack.bucket_checksums:
             self._participation.record_exchange()
-        effects = self._digests.handle_ack(peer, syn, ack, was_fast=was_fast and not ack.health_score)
+        effects, has_updates = self._digests.handle_ack(peer, syn, ack, was_fast=was_fast and not ack.health_score)
+        if has_updates:
+            self.schedule.record_difference()
         self._record_contact(ack.sender)
         if not self.is_introduced:
-            slot = self.state.table.find_slot(ack.sender.endpoint)
-            self.is_introduced = slot is not None and bool(self.state.table.acked_local_version[slot])
+            member = self.state.table.get(ack.sender.endpoint)
+            self.is_introduced = member is not None and member.acked_local_version > 0
         return effects
 
     def _handle_receipt(self, peer: str, push: Push, receipt: Receipt) -> list[Effect]:
         self.handover.handle_reply(peer, push)
-        slot = self.state.table.find_slot(peer)
-        acked_version = 0 if slot is None else int(self.state.table.acked_local_version[slot])
+        member = self.state.table.get(peer)
+        acked_version = 0 if member is None else member.acked_local_version
         effects: list[Effect] = (
             [Count("gossiper_push_news_total", "", receipt.updated_count)] if receipt.updated_count else []
         )
         for state in (push.state,) if isinstance(push, Farewell) else push.states:
             if state.endpoint == self.config.endpoint and state.from_version <= acked_version:
-                self.state.record_peer_knowledge(peer, state.generation, state.states_version)
+                self.state.record_peer_knowledge(member, state.generation, state.states_version)
                 if not (self.is_introduced or acked_version or self.stopped):
-                    effects.append(Send(peer, self._digests.build_syn(peer)))
+                    effects.append(self._start_exchange(peer))
         return effects
 
     def _handle_probe_reply(self, peer: str, request: EchoRequest, reply: EchoReply) -> list[Effect]:
-        slot = self.state.table.find_slot(peer)
-        if slot is None:
-            return []
         if reply.sender.endpoint != peer:
             failure = SendFailed(peer, request, f"{reply.sender.endpoint} replied instead")
-            return [Count("gossiper_echo_mismatches_total"), *self._handle_send_failure(failure)]
-        if self.state.handle_probe_reply(slot, reply):
-            return self.monitors.handle_reply(slot)
-        self.monitors.handle_probe_failure(slot, "restarted")
-        is_newer = reply.sender.generation > self.state.table.generation[slot] and not self.stopped
-        return [Send(peer, self._digests.build_syn(peer))] if is_newer and self.state.is_live_member(peer) else []
+            return [Count("gossiper_echo_mismatches_total"), *self._reject_reply(failure)]
+        self._probes.record_outcome(peer, request)
+        member = self.state.table.get(peer)
+        if member is None or member.is_stopped:
+            return []
+        if reply.sender.generation == member.generation:
+            return self.detection.handle_probe_reply(member, reply)
+        effects = self.detection.handle(SendFailed(peer, request, "restarted"))
+        if reply.sender.generation > member.generation and member.is_alive and not self.stopped:
+            effects.append(self._start_exchange(peer))
+        return effects
+
+    def _reject_reply(self, failure: SendFailed) -> list[Effect]:
+        """Treat a reply as a failure of its call."""
+        return [*self._handle_send_failure(failure), *self.detection.handle(failure)]
 
     def _handle_send_failure(self, event: SendFailed) -> list[Effect]:
         peer, request, reason = event.peer, event.request, event.reason
-        slot = self.state.table.find_slot(peer)
         if isinstance(request, Push):
             self.handover.handle_send_failure(peer, request, reason)
         if reason in ABSENT_REASONS:
             self.schedule.silent_seeds.pop(peer, None)
         effects = self._diagnostics.record_failure(peer, request, reason)
         match request:
-            case EchoRequest(_, generation) if slot is not None:
-                self.state.handle_probe_failure(slot, generation)
-                self.owners.handle_probe_failure(slot)
-                self.monitors.handle_probe_failure(slot, reason)
-                return effects
+            case EchoRequest(_, generation):
+                self._probes.record_outcome(peer, request)
+                if (member := self.state.table.get(peer, generation)) is not None:
+                    self.state.peers.record_probe_failure(member)
+                    self.owners.review_unjudged()
             case GossipDigestSyn() if peer == self.schedule.polled_peer:
                 self.schedule.record_poll_failure(is_late=reason in {"deadline", "busy"})
-            case IndirectEchoRequest():
-                self.monitors.handle_request_result(peer, request, is_acknowledged=False)
         if isinstance(request, GossipDigestSyn | Push) and self.state.is_live_member(peer) and not self.stopped:
             self.schedule.record_difference()
-            if reason != "busy" and self._may_watch:
-                self.monitors.handle_call_failure(peer)
         return effects
 
     # -- application and operator commands ---------------------------------------------------------------------------
@@ -758,7 +723,7 @@ class GossipEngine:
             case RemoveRequested(host_id):
                 return self._remove(build_removal(self.state, host_id))
             case AssassinateRequested(endpoint, force):
-                return self._remove(build_assassination(self.state, endpoint, health=self.monitors.health, force=force))
+                return self._remove(build_assassination(self.state, endpoint, force=force))
             case Broadcast(user_event):
                 return self.user_events.broadcast(user_event)
 
@@ -768,7 +733,7 @@ class GossipEngine:
         return [Send(removal_state.endpoint, Removal(self.state.sender, removal_state))]
 
     def _shut_down(self) -> list[Effect]:
-        effects = [*self.monitors.close(), *self._rumours.flush()]
+        effects = [*self.detection.stop(), *self._rumours.flush()]
         self.schedule.stop_polling()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
@@ -782,14 +747,14 @@ class GossipEngine:
         return [*self.handover.step(), *effects]
 
     def _build_local_state(self) -> EndpointState:
-        return self.state.table.build_state(self.state.local_slot, 0)
+        return self.state.table.local.build_state()
 
     def _announce(self) -> list[Effect]:
         """Return messages that push the full local state to its peers before this node stops gossiping."""
         state, farewell = self.state, Farewell(self.state.sender, self._build_local_state())
         # The monitors come first, because they would otherwise investigate this node's silence.
-        monitors = self.monitors.find_monitors(state.local_slot) if state.uses_monitors else []
-        count = min(len(state.live_slots()), ANNOUNCE_PEERS_MAX) or FANOUT
+        monitors = self.detection.get_ballot(state.table.local).monitors
+        count = min(len(state.peers.live), ANNOUNCE_PEERS_MAX) or FANOUT
         return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self._recipients.rank())))[:count]]
 
     def _enable(self, generation: int) -> None:
@@ -801,11 +766,10 @@ class GossipEngine:
         self.local.stopped = False
         # Every peer appears to have been silent, but this was not a pause and must not lower local health.
         now = self.state.now.monotonic
-        self.monitors.health.record_gossip_disabled(self._last_round_at, now)
+        self.health.record_gossip_disabled(self._last_round_at, now)
         self._last_round_at, self._round_due = now, math.inf
-        self._no_conviction_until = now + self._local_pause_seconds
         self._participation.rejoin()
-        self.monitors.verify_convictions(self.state.live_slots().tolist())
+        self.detection.resume()
         self.schedule.record_difference()
 
     def _change_seeds(self, seeds: tuple[str, ...]) -> list[Effect]:
@@ -814,13 +778,13 @@ class GossipEngine:
         self._set_seeds(seeds)
         strangers = [seed for seed in self.schedule.seeds if seed not in old_seeds and seed not in self.state.table]
         count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
-        return [Send(seed, self._digests.build_syn(seed)) for seed in self._rng.sample(strangers, count)]
+        return [self._start_exchange(seed) for seed in self._rng.sample(strangers, count)]
 
     def _set_seeds(self, seeds: tuple[str, ...]) -> None:
         self.schedule.set_seeds(seeds)
         # A seed may be a name for a member that advertises another endpoint, and replied in the shadow round.
         replied_peers = (peer for peer, has_replied in self.config.reported_peers.items() if has_replied)
-        self.monitors.seeds = frozenset((*seeds, *replied_peers))
+        self.state.seeds = frozenset((*seeds, *replied_peers))
 
 
 def _get_origin(event: EngineEvent) -> tuple[str, Rumour | None]:

@@ -29,7 +29,6 @@ from xxhash import xxh3_64_intdigest
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.effects import CandidacyRequested, Count, Effect, HigherTokenReported, JobCompleted, Warn
 from gossiper.core.events import (
-    EndpointDead,
     EndpointReplaced,
     EndpointView,
     Event,
@@ -38,10 +37,10 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.participation import Participation, to_wait_seconds
+from gossiper.core.member import Member
+from gossiper.core.participation import Participation
 from gossiper.core.roles import ROLE_KEY, format_role_numbers, is_valid_role, parse_role_numbers
-from gossiper.core.state import ClusterState, is_conviction
-from gossiper.core.table import LivenessCode
+from gossiper.core.state import ClusterState
 from gossiper.limits import ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
 #: The largest random step that is added to a term. Without it, both sides of a partition would choose the same term
@@ -51,10 +50,6 @@ TERM_STEP_MAX: Final = 2**20
 RANK_DELAY_INTERVALS: Final = 2
 #: The further delay of the first claim for a role, in which members that start together learn of each other.
 FIRST_CLAIM_DELAY_INTERVALS: Final = 1
-#: How long a claimant counts as running after it was discovered, if it does not reply to this node.
-DISCOVERY_INTERVALS: Final = 3
-#: How long each new heartbeat shows that a claimant is running, although this node cannot reach it.
-HEARTBEAT_FRESH_INTERVALS: Final = 8
 #: The longest delay before an outbid leader claims again. The delay doubles, because two leaders on the two sides of a
 #: partition would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
@@ -102,8 +97,6 @@ class Leadership:
         self._candidacies: dict[str, _Candidacy] = {}
         self._claims: dict[str, dict[str, int]] = {}
         """The non-zero terms that each peer publishes, by endpoint and role."""
-        self._marked_down_at: dict[str, float] = {}
-        """The time at which each claimant that was alive was marked down."""
         self._needs_step = True
 
     @property
@@ -117,8 +110,7 @@ class Leadership:
         """Apply a request or a report from the application."""
         match command:
             case CandidacyRequested(role):
-                views = map(self._state.get_view, self._state.table.used_slots().tolist())
-                self.job_runs[role] = max(self._get_job_runs(view).get(role, 0) for view in views)
+                self.job_runs[role] = max(self._get_job_runs(member).get(role, 0) for member in self._state.table)
             case HigherTokenReported(role, token):
                 self._record_term(role, token)
             case JobCompleted(role, wall_ms):
@@ -140,33 +132,25 @@ class Leadership:
             for endpoint in endpoints:
                 if endpoint != self._state.endpoint:
                     self._read_claims(endpoint)
-            if isinstance(event, EndpointDead) and event.endpoint in self._claims:
-                self._marked_down_at[event.endpoint] = self._state.now.monotonic
             self._needs_step = True
 
     def _read_claims(self, endpoint: str) -> None:
-        slot = self._state.table.find_slot(endpoint)
-        # Most members publish neither key, and a view of each would slow down the start of a large cluster.
-        view = (
-            None
-            if slot is None or _CLAIM_KEYS.isdisjoint(self._state.table.states[slot])
-            else self._state.get_view(slot)
-        )
-        terms = {} if view is None else parse_role_numbers(view.get(ApplicationState.LEADERSHIP))
+        member = self._state.table.get(endpoint)
         self._claims.pop(endpoint, None)
+        if member is None or _CLAIM_KEYS.isdisjoint(member.values):
+            return
+        terms = parse_role_numbers(member.get(ApplicationState.LEADERSHIP))
         if any(terms.values()):
             self._claims[endpoint] = {role: term for role, term in terms.items() if term}
-        else:
-            self._marked_down_at.pop(endpoint, None)
         for role, term in terms.items():
             self._record_term(role, term)
-        for role, wall_ms in ({} if view is None or not self.job_runs else self._get_job_runs(view)).items():
+        for role, wall_ms in self._get_job_runs(member).items():
             if role in self.job_runs:
                 self.job_runs[role] = max(self.job_runs[role], wall_ms)
 
-    def _get_job_runs(self, view: EndpointView) -> dict[str, int]:
-        """Return the runs that ``view`` publishes. A clock that is ahead must not postpone a job for long."""
-        runs = parse_role_numbers(view.get(ApplicationState.JOB_RUNS))
+    def _get_job_runs(self, member: Member) -> dict[str, int]:
+        """Return the runs that a member publishes. A clock that is ahead must not postpone a job for long."""
+        runs = parse_role_numbers(member.get(ApplicationState.JOB_RUNS))
         return {
             role: wall_ms for role, wall_ms in runs.items() if wall_ms <= self._state.now.wall_ms + RUN_AHEAD_MS_MAX
         }
@@ -176,7 +160,7 @@ class Leadership:
     def start_round(self) -> None:
         """Publish the runs of the jobs that this node leads, and schedule a check of what depends on time."""
         self._needs_step |= bool(self._candidacies or self._claims)
-        if self.job_runs and not self._state.table.is_stopped[self._state.local_slot]:
+        if self.job_runs and not self._state.table.local.is_stopped:
             self.publish_job_runs()
 
     def publish_job_runs(self) -> None:
@@ -188,7 +172,7 @@ class Leadership:
         }
         if not runs:
             return
-        published = parse_role_numbers(self._state.get_view(self._state.local_slot).get(ApplicationState.JOB_RUNS))
+        published = parse_role_numbers(self._state.table.local.get(ApplicationState.JOB_RUNS))
         inherited = [(role, wall_ms) for role, wall_ms in published.items() if role not in runs]
         runs |= inherited[: ROLES_PER_MEMBER_MAX - len(runs)]
         if runs != published:
@@ -203,7 +187,7 @@ class Leadership:
         ):
             return [], []
         self._needs_step, self.due = False, math.inf
-        local_view = state.get_view(state.local_slot)
+        local_view = state.table.get_view(state.table.local)
         self._update_candidacies(local_view)
         if not (self._candidacies or self._claims or self.leaders or local_view.get(ApplicationState.LEADERSHIP)):
             return [], []
@@ -218,7 +202,7 @@ class Leadership:
             if candidacy.term or role in self.job_runs
         }
         value = format_role_numbers(terms)
-        is_final = self._local.stopped or state.table.is_stopped[state.local_slot]
+        is_final = self._local.stopped or state.table.local.is_stopped
         if value != local_view.get(ApplicationState.LEADERSHIP) and not is_final:
             self._local.publish_managed({ApplicationState.LEADERSHIP: value})
         claims = rivals | {role: (term, state.endpoint) for role, term in terms.items() if term}
@@ -257,37 +241,23 @@ class Leadership:
         """Return the highest ``(term, endpoint)`` among the running peers' claims for each role."""
         best: dict[str, tuple[int, str]] = {}
         for endpoint, terms in self._claims.items() if not self._local.stopped else ():
-            if self._is_running(endpoint):
+            if self._holds_claims(endpoint):
                 best |= {role: max(best.get(role, (0, "")), (term, endpoint)) for role, term in terms.items()}
         return best
 
-    def _is_running(self, endpoint: str) -> bool:
+    def _holds_claims(self, endpoint: str) -> bool:
         """Return True if a claimant is alive, or is known to be running although this node cannot reach it.
 
         A claimant that nobody can reach withdraws its claim by itself. One that only this node cannot reach remains
         the leader, because two members that kept displacing each other would both be useless.
         """
-        table, now = self._state.table, self._state.now.monotonic
-        slot = table.find_slot(endpoint)
-        if slot is None or table.is_stopped[slot]:
+        member = self._state.table.get(endpoint)
+        if member is None or member.is_alive:
+            return member is not None
+        # The cluster does not convict a member because of one bad link.
+        if member.is_convicted or not self._state.peers.is_running(member):
             return False
-        if table.liveness[slot] in (LivenessCode.ALIVE, LivenessCode.SUSPECT):
-            return True
-        if self._state.uses_monitors and is_conviction(table.verdict.item(slot)):
-            return False  # The cluster has convicted it, which does not happen because of one bad link.
-        known_since, received_at = float(table.known_since[slot]), float(table.received_at[slot])
-        marked_down_at = self._marked_down_at.get(endpoint, -math.inf)
-        if marked_down_at >= known_since:  # Heartbeats from before a crash may still be spreading.
-            has_new_heartbeat = table.generated_at[slot] > marked_down_at + self._interval_seconds
-            running_until = -math.inf
-        else:
-            has_new_heartbeat = received_at > known_since
-            running_until = known_since + to_wait_seconds(DISCOVERY_INTERVALS, self._interval_seconds)
-        if has_new_heartbeat:
-            running_until = received_at + to_wait_seconds(HEARTBEAT_FRESH_INTERVALS, self._interval_seconds)
-        if now >= running_until - 1e-6:
-            return False
-        self.due = min(self.due, running_until)
+        self.due = min(self.due, self._state.peers.get_running_until(member))
         return True
 
     def _decide(
@@ -339,14 +309,12 @@ class Leadership:
             return xxh3_64_intdigest(f"{role} {endpoint}".encode())
 
         state, local_score = self._state, compute_score(self._state.endpoint)
-        slots = [
-            slot for slot in state.live_slots().tolist() if compute_score(state.table.get_endpoint(slot)) > local_score
-        ]
+        members = [member for member in state.peers.live if compute_score(member.endpoint) > local_score]
         return sum(
             view.status == Status.NORMAL
             and view.serving
             and (view.get(ROLE_KEY) == role or role in parse_role_numbers(view.get(ApplicationState.LEADERSHIP)))
-            for view in map(state.get_view, slots)
+            for view in map(state.table.get_view, members)
         )
 
     def _name_leaders(self, claims: Mapping[str, tuple[int, str]]) -> list[LeaderChanged]:
@@ -356,10 +324,10 @@ class Leadership:
             old, claim = self.leaders.get(role), claims.get(role)
             if claim == (old and (old.token, old.endpoint)):
                 continue
-            slot = claim and state.table.find_slot(claim[1])
-            if claim is None or slot is None:
+            member = claim and state.table.get(claim[1])
+            if claim is None or member is None:
                 del self.leaders[role]
             else:
-                self.leaders[role] = Leader(state.get_view(slot), claim[0], slot == state.local_slot)
+                self.leaders[role] = Leader(state.table.get_view(member), claim[0], member is state.table.local)
             changes.append(LeaderChanged(role, self.leaders.get(role)))
         return changes

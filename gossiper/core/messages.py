@@ -1,12 +1,7 @@
 """The gossip messages as plain Python values. ``proto/gossiper/v1/gossip.proto`` defines their wire format.
 
-A digest exchange has three steps:
-
-    A -- SYN   digests of all endpoints that A knows -----------> B
-    A <- ACK   states that are newer at B, and B's requests ----- B
-    A -- ACK2  the states that B requested, if any -------------> B
-
-Every other message has one meaning:
+A digest exchange consists of ``GossipDigestSyn``, ``GossipDigestAck`` and ``GossipDigestAck2``, as described in
+``exchange.digests``. Every other message has one meaning:
 
 =======================  ===========================================================  ================
 request                  meaning                                                      reply
@@ -27,14 +22,10 @@ request                  meaning                                                
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from types import MappingProxyType
-from typing import Final, NoReturn, TypeVar
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from gossiper.core.application_states import MANAGED_KEYS
 from gossiper.core.versions import tick_of
@@ -44,18 +35,11 @@ from gossiper.limits import ENDPOINT_STATES_BYTES_MAX, METADATA_BYTES_MAX, STATE
 PROTOCOL_VERSION: Final = 2
 #: The lowest version of the gossip protocol that this code implements.
 PROTOCOL_VERSION_MIN: Final = 2
-#: The generation that a node uses during its shadow round, before it has joined.
-SHADOW_GENERATION: Final = 0
+#: The generation that a node uses while it searches for the cluster, before it has joined.
+STARTUP_GENERATION: Final = 0
 #: Upper bounds of the encoded size of a state and of a value, without their strings.
 _STATE_OVERHEAD_BYTES: Final = 80
 _VALUE_OVERHEAD_BYTES: Final = 32
-
-# Columns have one entry per endpoint.
-Slots = NDArray[np.intp]
-"""An array of slot numbers in the endpoint table."""
-Mask = NDArray[np.bool_]
-Int64Column = NDArray[np.int64]
-Symbols = NDArray[np.uint8]
 
 
 class Liveness(StrEnum):
@@ -69,18 +53,6 @@ class Liveness(StrEnum):
     """The endpoint did not reply for too long, or announced that it stopped."""
     SUSPECT = "suspect"
     """This node gets no reply from the endpoint. It counts as alive until enough monitors agree that it is down."""
-
-
-#: The allowed changes of liveness, enforced by ``EndpointTable.set_liveness``. Every state can return to UNKNOWN, which
-#: happens when the endpoint starts a higher generation or its slot is freed.
-LIVENESS_TRANSITIONS: Final = MappingProxyType(
-    {
-        Liveness.UNKNOWN: frozenset({Liveness.ALIVE, Liveness.DOWN}),
-        Liveness.ALIVE: frozenset({Liveness.SUSPECT, Liveness.DOWN, Liveness.UNKNOWN}),
-        Liveness.SUSPECT: frozenset({Liveness.ALIVE, Liveness.DOWN, Liveness.UNKNOWN}),
-        Liveness.DOWN: frozenset({Liveness.ALIVE, Liveness.UNKNOWN}),
-    }
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,50 +106,41 @@ class Sender:
     version_min: int = PROTOCOL_VERSION_MIN
     version_max: int = PROTOCOL_VERSION
     """Together with ``version_min``, the range of protocol versions that the sender supports."""
+    failure_detection: str = "monitors"
+    """The sender's setting of that name, which must be the same in the whole cluster."""
 
 
-_EMPTY_COLUMN: Final = np.zeros(0, dtype=np.int64)
+class GossipDigest(NamedTuple):
+    """A summary of what a node knows about one endpoint. The fields are those of :class:`EndpointState`."""
+
+    endpoint: str
+    generation: int
+    states_version: int = 0
+    verdict: int = 0
+    heartbeat: int = 0
+    """The latest heartbeat, or 0 if the endpoint is admitted or has stopped."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class DigestColumns:
-    """The digests of many endpoints, stored as parallel columns. The endpoints are canonical and unique."""
+class Buckets(NamedTuple):
+    """A part of the endpoint table: the endpoints whose hash, modulo ``total``, is one of ``indexes``."""
 
-    endpoints: tuple[str, ...]
-    generations: Int64Column
-    heartbeats: Int64Column
-    states_versions: Int64Column
-    verdicts: Int64Column
-    """The verdict on each endpoint, as in :class:`EndpointState`."""
+    total: int
+    indexes: tuple[int, ...]
 
-    def __len__(self) -> int:
-        """Return the number of digests."""
-        return len(self.endpoints)
+    def invert(self) -> Buckets:
+        """Return the rest of the table."""
+        return Buckets(self.total, tuple(sorted(set(range(self.total)).difference(self.indexes))))
 
-    def __eq__(self, other: object) -> bool:
-        """Return True if all columns are equal."""
-        if not isinstance(other, DigestColumns):
-            return NotImplemented
-        return (
-            self.endpoints == other.endpoints
-            and bool(np.array_equal(self.generations, other.generations))
-            and bool(np.array_equal(self.heartbeats, other.heartbeats))
-            and bool(np.array_equal(self.states_versions, other.states_versions))
-            and bool(np.array_equal(self.verdicts, other.verdicts))
-        )
 
-    __hash__ = None  # type: ignore[assignment]  # Arrays are not hashable.
+NO_BUCKETS: Final = Buckets(1, ())
+ALL_BUCKETS: Final = Buckets(1, (0,))
 
-    @classmethod
-    def empty(cls) -> DigestColumns:
-        """Return an instance with no digests."""
-        return cls((), _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN, _EMPTY_COLUMN)
 
-    @classmethod
-    def from_tuples(cls, digests: list[tuple[str, int, int, int]]) -> DigestColumns:
-        """Build the columns from (endpoint, generation, heartbeat, states_version) tuples, without verdicts."""
-        numbers = np.array([(*digest[1:], 0) for digest in digests], dtype=np.int64).reshape(-1, 4).T
-        return cls(tuple(digest[0] for digest in digests), *numbers)
+class HeartbeatColumn(NamedTuple):
+    """The heartbeats of the members that a SYN does not list, as described in ``liveness.heartbeats``."""
+
+    roster_checksum: int
+    lags: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +164,8 @@ class EndpointState:
     reset: bool = False
     verdict: int = 0
     """The number of times that members have admitted or convicted this generation. It is odd while it is admitted."""
+    convicted_seconds: int = 0
+    """The Unix time of the last conviction, or 0."""
 
     @property
     def latest_version(self) -> int:
@@ -250,71 +215,38 @@ def take_states(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
     return tuple(batch)
 
 
-@dataclass(slots=True, eq=False)  # Not frozen, because frozen instances take three times as long to create.
-class CompactDigests:
-    """The decoded columns of a compact SYN. ``exchange.compact`` and the proto file describe the fields.
-
-    ``symbols`` has ``count`` entries, and ``escapes`` has one entry for each symbol that is 0. ``recent_index`` is
-    strictly ascending, and all its entries are below ``count``.
-    """
-
-    cut_ms: int
-    count: int
-    census_hash: bytes
-    base: int
-    symbols: Symbols
-    escapes: Int64Column
-    behind_hash: int
-    recent_ticks: int
-    recent_index: Int64Column
-    recent_offsets: Int64Column
-    states_hash: int
-
-
-@dataclass(slots=True, eq=False)  # Not frozen, for the same reason as CompactDigests.
-class CompactAnswer:
-    """The decoded columns of a compact ACK. ``symbols`` is as long as the census, or empty if nothing is newer."""
-
-    symbols: Symbols
-    escapes: Int64Column
-    request_index: Int64Column
-    request_versions: Int64Column
-    lagging_heartbeats: Int64Column
-    differs: bool = False
-    """Whether there are further differences that the columns cannot express."""
-
-
 @dataclass(frozen=True, slots=True)
 class GossipDigestSyn:
-    """The first message of an exchange, with digests of the sender's state at wall-clock time ``as_of_ms``.
-
-    If ``compact`` is set, ``digests`` only lists the endpoints that ``compact`` does not cover.
-    """
+    """The first message of an exchange, with a summary of the sender's table at the Unix time ``as_of_ms``."""
 
     sender: Sender
     as_of_ms: int
-    digests: DigestColumns
-    compact: CompactDigests | None = None
-    context: object = field(default=None, compare=False)
-    """Data that the initiator keeps in order to interpret the ACK. It is not sent on the wire."""
+    checksum: int = 0
+    """The checksum of the whole table. It is compared only if no bucket is listed."""
+    buckets: Buckets = NO_BUCKETS
+    digests: tuple[GossipDigest, ...] = ()
+    """The digests of all endpoints in ``buckets``."""
+    heartbeats: HeartbeatColumn | None = None
     receiver: str = ""
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
+    local_version: int = field(default=0, compare=False)
+    """The version of the sender's own state, which it needs to interpret the ACK. It is not sent on the wire."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipDigestAck:
-    """The second message of an exchange, with the responder's newer states and its requests."""
+    """The second message of an exchange. It is nearly empty if the two tables are equal."""
 
     sender: Sender
     as_of_ms: int
-    requests: DigestColumns
-    """The digests of endpoints for which the responder requests everything newer than ``states_version``."""
-    heartbeats: DigestColumns
-    """The digests of endpoints for which the responder has a newer heartbeat or verdict, but no newer states."""
-    states: tuple[EndpointState, ...]
+    bucket_checksums: tuple[int, ...] = ()
+    """The checksums of the responder's buckets, if the SYN listed none and its checksum differs."""
+    requests: tuple[GossipDigest, ...] = ()
+    """The endpoints for which the responder requests everything newer than ``states_version``."""
+    states: tuple[EndpointState, ...] = ()
     deferred: int = 0
     """The number of endpoint states that did not fit in the message."""
-    compact: CompactAnswer | None = None
+    heartbeats: HeartbeatColumn | None = None
     health_score: int = 0
     """The responder's local health score, as in :class:`EchoReply`."""
 
@@ -452,7 +384,6 @@ class Heartbeat:
 
     sender: Sender
     heartbeat: int
-    heartbeat_age_ms: int = 0
     health_score: int = 0
 
 
@@ -470,8 +401,6 @@ class EchoReply:
 
     sender: Sender
     heartbeat: int
-    heartbeat_age_ms: int = 0
-    """The age of the heartbeat in milliseconds, measured on the sender's clock."""
     health_score: int = 0
     """The sender's local health score, from 0 to ``limits.HEALTH_SCORE_MAX``. It rises when the sender is slow."""
 

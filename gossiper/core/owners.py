@@ -18,22 +18,18 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import Final
 
-import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.events import EndpointView, Event, StateChanged, Where, matches
-from gossiper.core.messages import Liveness
-from gossiper.core.participation import Participation, to_wait_seconds
+from gossiper.core.member import NEVER
+from gossiper.core.participation import Participation
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
 BUCKETS: Final = 1 << 16
 #: The maximum number of filters whose candidates are cached.
 FILTERS_MAX: Final = 64
-#: How long a known member owns keys after a restart, while this node waits for a member to reach it.
-UNJUDGED_INTERVALS: Final = 3
 
 _LOCATION_KEYS: Final = (ApplicationState.DC, ApplicationState.RACK)
 
@@ -109,8 +105,8 @@ class Owners:
     def __init__(self, state: ClusterState, participation: Participation) -> None:
         self._state = state
         self._participation = participation
-        self._unreachable: dict[str, int] = {}
-        """The generation of each endpoint whose liveness is unknown and that has failed to reply to a probe."""
+        self._has_unjudged_candidates = False
+        """Whether a cached candidate has not been reached yet, and therefore counts only for a while."""
         self._candidates: dict[tuple[Where, bool | None], Candidates | None] = {}
         """The cached candidates by filter. A membership change replaces the whole dict."""
 
@@ -157,25 +153,10 @@ class Owners:
                 self._candidates = {}
                 return
 
-    def start_round(self) -> None:
-        """Stop counting on the members that nobody has reached for a while, although they have restarted."""
-        state, table = self._state, self._state.table
-        if state.uses_monitors and len(state.live_slots()) + 1 < len(table):
-            wait_seconds = to_wait_seconds(UNJUDGED_INTERVALS, table.interval_ms.item(state.local_slot) / 1000)
-            is_overdue = table.is_confirmed & (table.known_since < state.now.monotonic - wait_seconds)
-            for slot in np.flatnonzero(is_overdue & (table.liveness == LivenessCode.UNKNOWN)).tolist():
-                self.handle_probe_failure(slot)
-
-    def handle_probe_failure(self, slot: int) -> None:
-        """Stop counting on a member that has not been reached in its current generation."""
-        view = self._state.get_view(slot)
-        if view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation:
-            known = {
-                endpoint: generation
-                for endpoint, generation in self._unreachable.items()
-                if endpoint in self._state.table
-            }
-            self._unreachable, self._candidates = known | {view.endpoint: view.generation}, {}
+    def review_unjudged(self) -> None:
+        """Stop counting on the members that nobody has reached, after a round has passed or a probe has failed."""
+        if self._has_unjudged_candidates:
+            self._has_unjudged_candidates, self._candidates = False, {}
 
     def _is_available(self, view: EndpointView) -> bool:
         """Return True if the other members presumably consider this member alive.
@@ -185,8 +166,12 @@ class Owners:
         """
         if view.endpoint == self._state.endpoint:
             return self._participation.is_visible and not self._participation.is_convicted
-        is_unjudged = view.liveness is Liveness.UNKNOWN and self._unreachable.get(view.endpoint) != view.generation
-        return view.alive or (is_unjudged and view.confirmed)
+        member = self._state.table.get(view.endpoint)
+        if view.alive or member is None or not member.is_confirmed or member.probe_failed_at > NEVER:
+            return view.alive
+        is_unjudged = self._state.now.monotonic < self._state.peers.get_unjudged_until(member)
+        self._has_unjudged_candidates |= is_unjudged
+        return is_unjudged
 
 
 def _is_candidate(view: EndpointView, where: Where, *, serving: bool | None) -> bool:

@@ -9,18 +9,14 @@ from __future__ import annotations
 import math
 from typing import Final
 
-import numpy as np
-
 from gossiper.core.application_states import Status
-from gossiper.core.state import ClusterState, is_conviction
-from gossiper.core.table import LivenessCode
+from gossiper.core.state import ClusterState
+from gossiper.core.versions import to_wait_seconds
 
 #: How long a node that has other seeds searches for members before it leads alone.
 ALONE_INTERVALS: Final = 10
 #: The same if all of its seeds are ports of its own host, where no name can be stale and no link can be down.
 LOCAL_ALONE_INTERVALS: Final = 3
-#: The shortest wait for a peer. A busy machine delays a new connection by a time that does not depend on the interval.
-WAIT_SECONDS_MIN: Final = 3.0
 #: How long a node waits for the states of the peers that it knows only by address, after its first exchange.
 SYNC_INTERVALS: Final = 5
 #: How long a joining node waits for more of the deferred states, in intervals or seconds, whichever is longer.
@@ -34,11 +30,6 @@ UNREACHED_INTERVALS: Final = 5
 SILENCE_INTERVALS: Final = 10
 #: How long this node waits for a peer to refute its conviction, before it accepts that the others do not count on it.
 REFUTATION_INTERVALS: Final = 3
-
-
-def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
-    """Return the length of a wait for a peer, which is at least ``WAIT_SECONDS_MIN`` unless it is 0."""
-    return max(WAIT_SECONDS_MIN, intervals * interval_seconds) if intervals else 0.0
 
 
 class Participation:
@@ -136,19 +127,17 @@ class Participation:
         """
         if self.is_cut_off:
             return 1
-        table = self._state.table
-        silences_seconds = self._state.now.monotonic - np.maximum(table.replied_at, table.generated_at)
-        is_silent = (table.liveness == LivenessCode.SUSPECT) & (silences_seconds > self._silence_seconds)
-        slots = np.flatnonzero(table.in_use & table.is_confirmed & ~table.is_stopped & ~is_silent)
-        views = map(self._state.get_view, slots.tolist())
-        return sum(view.alive and view.status in (Status.NORMAL, Status.LEAVING) for view in views)
+        state = self._state
+        since = state.now.monotonic - self._silence_seconds
+        suspects = [member for member in state.peers.investigations if member not in state.peers.live]
+        members = [state.table.local, *state.peers.live, *(member for member in suspects if member.running_at > since)]
+        return sum(member.status in (Status.NORMAL, Status.LEAVING) for member in members)
 
     def update(self) -> None:
         """Recompute the attributes."""
         state, now, was_convicted = self._state, self._state.now.monotonic, self.is_convicted
-        verdict = state.table.verdict.item(state.local_slot)
-        self._was_reached |= bool(verdict % 2)
-        if is_conviction(verdict) and state.uses_monitors and len(state.live_slots()):
+        self._was_reached |= state.table.local.is_admitted
+        if state.table.local.is_convicted and state.peers.live:
             wait_seconds = to_wait_seconds(REFUTATION_INTERVALS, self._interval_seconds)
             self._convicted_at = min(self._convicted_at, now + wait_seconds)
         else:
@@ -160,9 +149,9 @@ class Participation:
         self.due = min(self._joining_due, math.inf if self.is_convicted else self._convicted_at)
 
     def _update_joining(self) -> None:
-        state, table, now = self._state, self._state.table, self._state.now.monotonic + 1e-6
+        state, now = self._state, self._state.now.monotonic + 1e-6
         before = (self.has_joined, self.is_visible, self.may_lead)
-        has_peers = bool(len(state.live_slots()))
+        has_peers = bool(state.peers.live)
         self._has_peers_since = min(self._has_peers_since, now) if has_peers else math.inf
         has_exchanged = self._synced_at < math.inf
         # Catching up counts as an exchange if it has stalled or never ends.
@@ -171,7 +160,9 @@ class Participation:
             if has_exchanged or self._catch_up_until == -math.inf
             else self._catch_up_until
         )
-        is_synced = now >= gives_up_at or (has_exchanged and not np.any(table.in_use & (table.states_version == 0)))
+        is_synced = now >= gives_up_at or (
+            has_exchanged and all(member.states_version for member in state.peers.absent)
+        )
         is_alone = not has_peers and now >= max(self._alone_at, self._catch_up_until)
         unreached_at = self._has_peers_since + to_wait_seconds(UNREACHED_INTERVALS, self._interval_seconds)
         self.has_joined = self.has_joined or is_synced or is_alone or not self._found_members

@@ -16,6 +16,8 @@ COUNTERS_PER_TICK: Final = 1 << COUNTER_BITS
 #: who removes it, so that no generation has two authors.
 GENERATION_STEP: Final = 2
 REMOVAL_STEP: Final = 1
+#: The shortest wait for a peer. A busy machine delays a new connection by a time that does not depend on the interval.
+WAIT_SECONDS_MIN: Final = 3.0
 
 
 class Now(NamedTuple):
@@ -28,6 +30,11 @@ class Now(NamedTuple):
     def wall_ms(self) -> int:
         """The wall-clock time in milliseconds, as it appears in messages."""
         return round(self.wall * 1000)
+
+
+def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
+    """Return the length of a wait for a peer, which is at least ``WAIT_SECONDS_MIN`` unless it is 0."""
+    return max(WAIT_SECONDS_MIN, intervals * interval_seconds) if intervals else 0.0
 
 
 def version_of(tick: int, counter: int) -> int:

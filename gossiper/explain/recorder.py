@@ -5,13 +5,10 @@ The recorder only observes the engine and never influences its decisions. All of
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from array import array
+from collections import OrderedDict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-
-import numpy as np
-from numpy.typing import NDArray
 
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import (
@@ -38,6 +35,8 @@ from gossiper.core.events import (
     EndpointTrusted,
     Event,
 )
+from gossiper.core.liveness.detection import Silence
+from gossiper.core.member import Member
 from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, IndirectEchoRequest
 
 #: The maximum number of endpoints with a history. Most have one or two 150-byte records, about 3 MB in total.
@@ -99,37 +98,12 @@ class History:
 
 
 class SilenceCurve(NamedTuple):
-    """The silence of an endpoint in seconds after each recent round, oldest first."""
+    """The silence of an endpoint after each recent round."""
 
-    seconds: NDArray[np.float32]
-    is_watched: bool = False
-    """Whether the endpoint pushed its heartbeats to this node, so that the detector has their intervals."""
-
-
-@dataclass(slots=True)
-class _Track:
-    """The silence curve of a member that this node currently watches or investigates."""
-
-    known_since: float
-    """The value of ``EndpointTable.known_since``, which changes if the slot is reused or the member restarts."""
-    is_watched: bool = False
-    seconds: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_ROUNDS_MAX))
-
-
-def measure_silences(engine: GossipEngine, now: float) -> dict[int, float]:
-    """Return the silence in seconds, by slot, of each live member that this node watches or investigates."""
-    monitors, table = engine.monitors, engine.state.table
-    silences = {}
-    for slot, investigation in monitors.investigations.items():
-        if table.is_alive(slot, investigation.generation):
-            # An old reply does not date the start of a silence, because this node may not have called since then.
-            is_dated = investigation.silent_since > table.replied_at.item(slot)
-            since = investigation.silent_since if is_dated else investigation.probing_since
-            silences[slot] = max(0.0, monitors.health.measure_seconds(since, now))
-    for slot in monitors.watches.targets:
-        if monitors.watches.is_current(slot):
-            silences[slot] = max(0.0, monitors.measure_silence(slot, now) or 0.0)
-    return silences
+    seconds: array[float]
+    """The silences, oldest first."""
+    latest: Silence
+    """The last measurement, with the detector that rates it."""
 
 
 class Recorder:
@@ -147,11 +121,8 @@ class Recorder:
         self.last_round_at = engine.state.now.monotonic
         """The monotonic time of the last round. It stops advancing while gossip is disabled."""
         self._engine = engine
-        self._tracks: dict[int, _Track] = {}
-        self._silences = np.full((HISTORY_ROUNDS_MAX, 0), np.inf, dtype=np.float32)
-        """A ring buffer with one row per round and one column per slot. It is used only without monitors."""
-        self._round_times = np.full(HISTORY_ROUNDS_MAX, -np.inf)
-        self._round_count = 0
+        self.curves: dict[Member, SilenceCurve] = {}
+        """The silence curve of each member that this node observed in the last round."""
 
     def observe(self, event: EngineEvent, effects: Sequence[Effect]) -> None:
         """Record an event that the engine has handled, together with the ``effects`` that it produced."""
@@ -170,16 +141,6 @@ class Recorder:
         for endpoint, peers in relays_by_target.items():
             self.probe_history.add(endpoint, HistoryRecord(now, "asked", peers=peers))
 
-    def get_silence_curve(self, slot: int) -> SilenceCurve:
-        """Return the silence curve of the endpoint in ``slot``, without the rounds before its current generation."""
-        known_since, track = self._engine.state.table.known_since[slot], self._tracks.get(slot)
-        if track is not None and track.known_since == known_since:
-            return SilenceCurve(np.array(track.seconds, dtype=np.float32), track.is_watched)
-        if slot >= self._silences.shape[1]:
-            return SilenceCurve(np.empty(0, dtype=np.float32))
-        order = np.arange(self._round_count, self._round_count + HISTORY_ROUNDS_MAX) % HISTORY_ROUNDS_MAX
-        return SilenceCurve(self._silences[order[self._round_times[order] > known_since], slot])
-
     def _record_probe_result(self, event: EngineEvent, now: float) -> None:
         match event:
             case ReplyReceived(peer, EchoRequest(), EchoReply(sender)) if sender.endpoint == peer:
@@ -193,26 +154,9 @@ class Recorder:
         if self._engine.stopped:
             return
         self.last_round_at = now
-        if self._engine.state.uses_monitors:
-            self._extend_tracks(now)
-            return
-        silent_since = self._engine.state.table.silent_since()
-        missing_columns = len(silent_since) - self._silences.shape[1]
-        if missing_columns > 0:
-            self._silences = np.pad(self._silences, ((0, 0), (0, missing_columns)), constant_values=np.inf)
-        self._silences[self._round_count % HISTORY_ROUNDS_MAX] = now - silent_since
-        self._round_times[self._round_count % HISTORY_ROUNDS_MAX] = now
-        self._round_count += 1
-
-    def _extend_tracks(self, now: float) -> None:
-        old_tracks, self._tracks = self._tracks, {}
-        for slot, seconds in measure_silences(self._engine, now).items():
-            track, known_since = old_tracks.get(slot), self._engine.state.table.known_since.item(slot)
-            if track is None or track.known_since != known_since:
-                track = _Track(known_since)
-            track.is_watched = slot in self._engine.monitors.watches.targets
-            track.seconds.append(seconds)
-            self._tracks[slot] = track
+        old_curves, self.curves = self.curves, {}
+        for member, silence in self._engine.detection.measure_silences(now).items():
+            self.curves[member] = _extend_curve(old_curves.get(member), silence)
 
     def _record_change(self, event: Event, now: float) -> None:
         match event:
@@ -242,16 +186,18 @@ class Recorder:
     def _save_silence_curve(self, endpoint: str, observers: tuple[str, ...], now: float) -> None:
         state = self._engine.state
         self.conviction_curves.pop(endpoint, None)
-        if (slot := state.table.find_slot(endpoint)) is None:
-            return
-        silences, is_watched = self.get_silence_curve(slot)
-        if not state.uses_monitors:
-            silent_since = float(state.table.silent_since()[slot])
-        elif len(silences) and (is_watched or state.endpoint in observers):
-            silent_since = max(self.last_round_at - float(silences[-1]), state.table.replied_at.item(slot))
-        else:
+        member = state.table.get(endpoint)
+        curve = None if member is None else self.curves.pop(member, None)
+        if member is None or curve is None or not (curve.latest.has_arrivals or state.endpoint in observers):
             return  # Other members have measured the silence.
-        silences = np.append(silences, np.float32(now - silent_since))[-HISTORY_ROUNDS_MAX:]
-        self.conviction_curves[endpoint] = SilenceCurve(silences, is_watched)
+        silent_since = max(self.last_round_at - curve.latest.seconds, member.replied_at)
+        self.conviction_curves[endpoint] = _extend_curve(curve, curve.latest._replace(seconds=now - silent_since))
         if len(self.conviction_curves) > CONVICTIONS_MAX:
             self.conviction_curves.popitem(last=False)
+
+
+def _extend_curve(curve: SilenceCurve | None, silence: Silence) -> SilenceCurve:
+    seconds = array("f") if curve is None else curve.seconds
+    seconds.append(silence.seconds)
+    del seconds[:-HISTORY_ROUNDS_MAX]
+    return SilenceCurve(seconds, silence)

@@ -180,7 +180,7 @@ class GossiperBase:
         pairs = arguments.check_where(where)
         arguments.check_flag("serving", serving, optional=True)
         arguments.check_flag("alive", alive, optional=True)
-        views = self._read(lambda engine: list(map(engine.state.get_view, engine.state.table.used_slots().tolist())))
+        views = self._read(lambda engine: list(map(engine.state.table.get_view, engine.state.table)))
         if pairs or alive is not None:
             views = [view for view in views if matches(view, pairs) and alive in (None, view.alive)]
         if serving is not None:
@@ -203,8 +203,8 @@ class GossiperBase:
         endpoint = arguments.check_endpoint("endpoint", endpoint)
 
         def find(engine: GossipEngine) -> EndpointView | None:
-            slot = engine.state.table.find_slot(endpoint)
-            return None if slot is None else engine.state.get_view(slot)
+            member = engine.state.table.get(endpoint)
+            return None if member is None else engine.state.table.get_view(member)
 
         return self._read(find)
 
@@ -428,7 +428,7 @@ class GossiperBase:
         host_id = arguments.check_text("host_id", host_id)
         if not host_id:
             raise ValueError("host_id must not be empty")
-        full_id = self._read(lambda engine: engine.state.expand_host_id(host_id))
+        full_id = self._read(lambda engine: engine.state.hosts.expand(host_id))
         self._loop.call(self._runner.execute, RemoveRequested(full_id))
         return full_id
 

@@ -20,7 +20,7 @@ from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, EchoReply, EchoRequest, Liveness, Sender, UserEvent
+from gossiper.core.messages import EchoReply, EchoRequest, Liveness, UserEvent
 from gossiper.errors import DeliveryError, LifecycleError, PublishError, TransportError
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
@@ -523,8 +523,7 @@ class AsyncGossiper(GossiperBase):
         if endpoint == self.endpoint:
             return None
         view = self.member(endpoint)
-        sender = Sender(self.config.cluster_name, PROTOCOL_VERSION, self.endpoint, self.generation)
-        request = EchoRequest(sender, 0 if view is None else view.generation)
+        request = EchoRequest(self._runner.engine.state.sender, 0 if view is None else view.generation)
         if view is None or not view.alive:
             # Only a new connection attempt reports why the endpoint is unreachable.
             await self._runner.transport.disconnect(endpoint)

@@ -26,7 +26,7 @@ async def collect_opinions(runner: ProtocolRunner, endpoint: str, timeout_second
 async def collect_views(runner: ProtocolRunner, timeout_seconds: float) -> dict[str, dict[str, Liveness] | None]:
     """Return the members that this node and each live peer do not consider alive, or None if a peer did not reply."""
     engine = runner.engine
-    local_view = find_non_live_members(engine.state, engine.monitors)
+    local_view = find_non_live_members(engine.state, engine.detection)
     replies = await _ask_live_peers(runner, "", timeout_seconds)
     views = {peer: None if reply is None else dict(reply.not_alive) for peer, reply in replies.items()}
     return {engine.state.endpoint: local_view, **views}
@@ -38,7 +38,7 @@ async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds
         return {}  # Without gossip, this node does not know which peers are alive.
     state = runner.engine.state
     request = ViewRequest(state.sender, endpoint)
-    peers = sorted(set(map(state.table.get_endpoint, state.live_slots().tolist())) - {endpoint})
+    peers = sorted({peer.endpoint for peer in state.peers.live} - {endpoint})
     replies: dict[str, ViewReply | None] = dict.fromkeys(peers)
     remaining_peers = iter(peers)
 

@@ -31,7 +31,7 @@ from typing import Final, Self
 
 import xxhash
 
-from gossiper.core.application_states import GONE_EXPIRE_SECONDS, GONE_STATUSES, ApplicationState
+from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationState
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import (
     EndpointAlive,
@@ -44,6 +44,7 @@ from gossiper.core.events import (
     Event,
     StateChanged,
 )
+from gossiper.core.member import Member
 from gossiper.core.messages import EndpointState, GossipDigestAck2, Sender, VersionedValue
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT, SavedPeer, round_seen_time
 from gossiper.core.versions import version_of
@@ -310,32 +311,29 @@ def collect_peer_states(engine: GossipEngine, wall_seconds: float) -> tuple[Endp
     Heartbeats are omitted, so that the file does not have to be rewritten while membership is stable.
     """
     state = engine.state
-    departed_slots: list[int] = []
+    departed_members: list[Member] = []
     peers: list[SavedPeer] = []
-    for slot in state.table.used_slots().tolist():
-        view = state.get_view(slot)
-        if slot == state.local_slot or not view.generation:
+    for member in state.table:
+        if member is state.table.local or not member.generation:
             continue
-        if view.status in GONE_STATUSES:
-            departed_slots.append(slot)
+        if member.is_gone:
+            departed_members.append(member)
             continue
-        if not view.confirmed:
+        if not member.is_confirmed:
             continue  # it may be forged, and would be treated as a member after a restart
         host_id, datacenter, rack = (
-            view.get(key) or "" for key in (ApplicationState.HOST_ID, ApplicationState.DC, ApplicationState.RACK)
+            member.get(key) or "" for key in (ApplicationState.HOST_ID, ApplicationState.DC, ApplicationState.RACK)
         )
         peers.append(
-            SavedPeer(view.endpoint, host_id, datacenter, rack, view.generation, round_seen_time(wall_seconds))
+            SavedPeer(member.endpoint, host_id, datacenter, rack, member.generation, round_seen_time(wall_seconds))
         )
     # The list may be truncated. Prefer removals, which are small, and then the entries that expire last.
-    departed_slots.sort(
-        key=lambda slot: (ApplicationState.REMOVED_BY not in state.table.states[slot], -state.table.expire_ms[slot])
-    )
+    departed_members.sort(key=lambda member: (ApplicationState.REMOVED_BY not in member.values, -member.expire_ms))
     # A member that has been down since an earlier run stays in the file until its entry expires.
     peers += state.saved_peers.all()
     peers.sort(key=lambda peer: peer.endpoint)
     return (
-        *(_trim_departed_state(state.table.build_state(slot, 0)) for slot in departed_slots),
+        *(_trim_departed_state(member.build_state()) for member in departed_members),
         *(_encode_peer(peer, engine.config.interval_ms) for peer in peers),
     )
 
@@ -366,7 +364,7 @@ def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointStat
     local_endpoint = engine.config.endpoint
     departed_states = [state for state in states if _has_departed(state) and state.endpoint != local_endpoint]
     engine.state.apply(departed_states, local_endpoint)
-    engine.state.drain_events()
+    engine.state.table.drain_events()
     engine.state.rejected.clear()  # an entry that expired on disk is not invalid input from a peer
 
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-import numpy as np
-
-from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import (
     EndpointDead,
@@ -22,11 +18,12 @@ from gossiper.core.events import (
     LocalStopped,
     StateChanged,
 )
-from gossiper.core.failure_detector import PhiAccrualFailureDetector, Seconds
-from gossiper.core.messages import Liveness, Slots, UserEvent
+from gossiper.core.liveness.detection import Silence
+from gossiper.core.member import NEVER, Member
+from gossiper.core.messages import Liveness, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now
-from gossiper.explain.recorder import Recorder, measure_silences
+from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
 
 logger = get_logger("gossiper.member.gossiper")
@@ -101,55 +98,34 @@ class LeaveReport:
 
 def compute_evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
     """Return the seconds since each endpoint's last heartbeat or probe reply, omitting endpoints that have none."""
-    table = state.table
-    ages = {
-        table.get_endpoint(int(slot)): now.monotonic - float(table.received_at[slot]) for slot in table.used_slots()
-    }
-    return {endpoint: age for endpoint, age in ages.items() if np.isfinite(age)}
+    times = {member.endpoint: max(member.heartbeat_at, member.replied_at) for member in state.table}
+    return {endpoint: now.monotonic - time for endpoint, time in times.items() if time > NEVER}
 
 
 def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) -> FailureDetectorReport:
     """Build a report with the phi value of every peer that has not left or been removed."""
-    state, monitors = engine.state, engine.monitors
+    table, detection = engine.state.table, engine.detection
     # Silence is meaningless while gossip is disabled, so report the state as of the last round.
-    as_of = recorder.last_round_at if engine.stopped else now.monotonic
-    slots = state.table.used_slots()
-    slots = slots[slots != state.local_slot]
-    views = {slot: view for slot in slots.tolist() if (view := state.get_view(slot)).status not in GONE_STATUSES}
-    if state.uses_monitors:
-        detector, detector_name = monitors.detector, "monitors"
-        silences = measure_silences(engine, as_of)
-        window_slots = [slot if monitors.watches.is_current(slot) else state.local_slot for slot in silences]
-    else:
-        detector, detector_name = state.detector, "heartbeats"
-        silences = dict(zip(slots.tolist(), (as_of - state.table.silent_since()[slots]).tolist(), strict=True))
-        window_slots = list(silences)
-    rows = _compute_phi_rows(detector, np.array(window_slots, dtype=np.intp), np.array(list(silences.values())))
-    rows_by_slot = dict(zip(silences, rows, strict=True))
-    reports = [
-        PhiReport(view.endpoint, *rows_by_slot[slot], view.liveness, detector_name)
-        if slot in rows_by_slot
-        else PhiReport(view.endpoint, 0.0, 0.0, 0, -1.0, 0.0, view.liveness, "verdicts")
-        for slot, view in views.items()
-    ]
-    return FailureDetectorReport(
-        detector.threshold,
-        0.0 if state.uses_monitors else engine.grace_seconds,
-        tuple(sorted(reports, key=lambda report: report.endpoint)),
-    )
+    silences = detection.measure_silences(recorder.last_round_at if engine.stopped else now.monotonic)
+    peers = [member for member in table if member is not table.local and not member.is_gone]
+    reports = [_build_phi_report(peer, silences.get(peer), detection.name) for peer in peers]
+    reports.sort(key=lambda report: report.endpoint)
+    return FailureDetectorReport(engine.config.phi_threshold, detection.grace_seconds, tuple(reports))
 
 
-def _compute_phi_rows(
-    detector: PhiAccrualFailureDetector, slots: Slots, silence_seconds: Seconds
-) -> Iterator[tuple[float, float, int, float, float]]:
-    """Return the numeric fields of a ``PhiReport`` for each of ``slots``."""
-    return zip(
-        np.nan_to_num(detector.phi(slots, silence_seconds)).tolist(),
-        np.nan_to_num(detector.windows.mean_interval_seconds(slots)).tolist(),
-        detector.windows.sample_counts(slots).tolist(),
-        np.where(np.isfinite(silence_seconds), silence_seconds, -1.0).tolist(),
-        np.nan_to_num(detector.timeout_seconds(slots)).tolist(),
-        strict=True,
+def _build_phi_report(member: Member, silence: Silence | None, detector_name: str) -> PhiReport:
+    if silence is None:
+        return PhiReport(member.endpoint, 0.0, 0.0, 0, -1.0, 0.0, member.liveness, "verdicts")
+    detector = silence.detector
+    return PhiReport(
+        member.endpoint,
+        detector.phi(silence.seconds),
+        detector.window.mean_seconds,
+        len(detector.window),
+        silence.seconds,
+        detector.timeout_seconds,
+        member.liveness,
+        detector_name,
     )
 
 

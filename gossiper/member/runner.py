@@ -25,6 +25,7 @@ from gossiper.core.application_states import Status
 from gossiper.core.effects import (
     CloseWatch,
     Count,
+    Disconnect,
     Effect,
     EnableRequested,
     EngineEvent,
@@ -54,9 +55,8 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Reply, Request, Sender
+from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Liveness, Reply, Request, Sender
 from gossiper.core.quarantine import round_seen_time
-from gossiper.core.table import LIVENESS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
     UNTRUSTED,
@@ -364,7 +364,7 @@ class ProtocolRunner:
             )
 
     def _is_alone(self) -> bool:
-        return not len(self.engine.state.live_slots())
+        return not self.engine.state.peers.live
 
     async def _run_rounds(self) -> None:
         interval_seconds = self.config.interval_seconds
@@ -380,7 +380,7 @@ class ProtocolRunner:
 
     def _close_idle_connections(self, now: float) -> None:
         idle_seconds = max(CONNECTION_IDLE_SECONDS, CONNECTION_IDLE_INTERVALS * self.config.interval_seconds)
-        for peer in sorted(self._called_at.keys() - self.engine.overlay.neighbors - self._watch_tasks.keys()):
+        for peer in sorted(self._called_at.keys() - self.engine.state.overlay.neighbors - self._watch_tasks.keys()):
             if now - self._called_at[peer] > idle_seconds:
                 del self._called_at[peer]
                 self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
@@ -538,6 +538,9 @@ class ProtocolRunner:
         match effect:
             case Send(peer, request):
                 self._send(peer, request)
+            case Disconnect(peer):
+                # Tasks start in order, so this one runs before those of the following sends.
+                self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
             case SendHeartbeat(heartbeat):
                 self.transport.send_heartbeat(heartbeat)
             case OpenWatch(peer):
@@ -590,7 +593,7 @@ class ProtocolRunner:
         self._log_limiter.log(logger, logging.WARNING, key, "%s", text)
 
     def _collect_gauges(self) -> list[Sample]:
-        monitors, table = self.engine.monitors, self.engine.state.table
+        engine = self.engine
         certificate_samples = []
         if self.tls is not None and (seconds_left := self.tls.seconds_left) is not None:
             certificate_samples = [
@@ -599,16 +602,17 @@ class ProtocolRunner:
             ]
 
         def collect() -> list[Sample]:
-            counts = Counter(table.liveness[table.in_use & ~table.is_gone].tolist())
+            counts = Counter(member.liveness for member in engine.state.table if not member.is_gone)
+            silences = engine.detection.measure_silences(engine.state.now.monotonic)
             return [
                 *certificate_samples,
                 *(
-                    Sample("gossiper_members", float(counts[code]), (("liveness", str(liveness)),))
-                    for code, liveness in enumerate(LIVENESS)
+                    Sample("gossiper_members", float(counts[liveness]), (("liveness", str(liveness)),))
+                    for liveness in Liveness
                 ),
-                Sample("gossiper_local_health_score", float(monitors.health.score)),
-                Sample("gossiper_monitored", float(len(monitors.watches.targets))),
-                Sample("gossiper_suspects", float(len(monitors.investigations))),
+                Sample("gossiper_local_health_score", float(engine.health.score)),
+                Sample("gossiper_monitored", float(sum(silence.has_arrivals for silence in silences.values()))),
+                Sample("gossiper_suspects", float(len(engine.state.peers.investigations))),
                 Sample("gossiper_log_records_dropped_total", float(get_dropped_count())),
             ]
 
@@ -667,7 +671,7 @@ class ProtocolRunner:
                 self.dispatch(HeartbeatReceived(peer, heartbeat))
 
         try:
-            timeout_seconds = watch.timeout_seconds * self.engine.monitors.get_deadline_multiplier(peer)
+            timeout_seconds = watch.timeout_seconds * self.engine.get_deadline_multiplier(peer)
             await self.transport.watch(peer, watch.request, handle_heartbeat, timeout_seconds)
         except TransportError as error:
             reason = error.reason
@@ -685,7 +689,7 @@ class ProtocolRunner:
         event: EngineEvent
         try:
             base_seconds = self.config.exchange_timeout_seconds * self.engine.schedule.get_deadline_factor(peer)
-            timeout_seconds = base_seconds * self.engine.monitors.get_deadline_multiplier(peer)
+            timeout_seconds = base_seconds * self.engine.get_deadline_multiplier(peer)
             sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)
             deadline_fraction = (self.clock().monotonic - sent_at) / base_seconds

@@ -18,9 +18,9 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import HEARTBEATS, ApplicationState, parse_replaces
+from gossiper.core.application_states import ApplicationState, parse_replaces
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
-from gossiper.core.engine import CAPABILITIES, CAPABILITIES_PLAIN, EngineConfig, GossipEngine
+from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.identity.shadow import RETRY_INTERVALS, ShadowConfig, ShadowResult, ShadowRound, build_shadow_ack
 from gossiper.core.messages import PROTOCOL_VERSION, GossipDigestAck, GossipDigestSyn, Reply, Request
 from gossiper.core.participation import ALONE_INTERVALS, LOCAL_ALONE_INTERVALS
@@ -174,6 +174,7 @@ class Startup:
             replace_needs_majority=self._config.replace_needs_majority,
             restarted=identity.generation is not None,
             rejoin=self._config.rejoin,
+            failure_detection=self._config.failure_detection,
             timeout_seconds=self._config.join_timeout_seconds,
         )
         return ShadowRound(config, self._clock())
@@ -342,7 +343,7 @@ def build_engine_config(config: GossipConfig, endpoint: str) -> EngineConfig:
         interval_ms=config.interval_ms,
         phi_threshold=config.phi_threshold,
         acceptable_pause_seconds=config.acceptable_pause_seconds,
-        uses_monitors=config.failure_detection == "monitors",
+        failure_detection=config.failure_detection,
         forget_seconds=config.forget_seconds or math.inf,
         min_members=config.min_members,
         quiet_keys=config.quiet_keys,
@@ -354,15 +355,12 @@ def _build_initial_values(
     config: GossipConfig, host_id: str, endpoint: str, verdict: ShadowResult
 ) -> dict[str, str | None]:
     """Return the application states that the node publishes at startup."""
-    capabilities = [CAPABILITIES_PLAIN if config.digest_form == "plain" else CAPABILITIES]
-    capabilities += [HEARTBEATS] * (config.failure_detection == "heartbeats")
     values: dict[str, str | None] = {
         **dict(config.metadata),
         ApplicationState.DC: config.datacenter,
         ApplicationState.RACK: config.rack,
         ApplicationState.RELEASE_VERSION: __version__,
         ApplicationState.NET_VERSION: str(PROTOCOL_VERSION),
-        ApplicationState.CAPABILITIES: ",".join(capabilities),
         ApplicationState.HOST_ID: host_id,
         ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
         ApplicationState.STATUS: config.initial_status,

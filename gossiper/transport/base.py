@@ -170,7 +170,7 @@ class MessageCoder:
             detail = f"the message to {peer} has {len(data)} bytes, but the limit is {limits.MESSAGE_BYTES_MAX}"
             raise TransportError(detail, reason="too_large", retriable=False)
         kind = codec.KINDS[type(request)]
-        self._metrics.count_message(kind, codec.get_form_label(request), "sent", len(data))
+        self._metrics.count_message(kind, "sent", len(data))
         return kind, data
 
     def _decode_reply(self, peer: str, request: Request, reply_data: bytes) -> Reply:
@@ -180,7 +180,7 @@ class MessageCoder:
             self._metrics.increment("gossiper_refused_total", reason=error.reason)
             reason = "refused" if error.reason == "protocol_version" else "malformed"
             raise TransportError(f"invalid reply from {peer}: {error}", reason=reason, retriable=False) from error
-        self._metrics.count_message(codec.KINDS[type(reply)], codec.get_form_label(reply), "received", len(reply_data))
+        self._metrics.count_message(codec.KINDS[type(reply)], "received", len(reply_data))
         return reply
 
     def handle_request(self, handler: Handler, kind: str, data: bytes, peer: str) -> bytes:
@@ -221,7 +221,7 @@ class MessageCoder:
         self._streams = {stream: count for stream, count in streams if count}
         data = codec.encode(heartbeat) if streams else b""
         for stream, count in streams:
-            self._metrics.count_message("heartbeat", "plain", "sent", len(data))
+            self._metrics.count_message("heartbeat", "sent", len(data))
             stream.send(data, is_last=not count)
 
     def abort_streams(self) -> None:
@@ -230,8 +230,9 @@ class MessageCoder:
             self._streams.popitem()[0].abort()
 
     def _handle(self, handler: Handler, kind: str, data: bytes, peer: str) -> tuple[Request, bytes]:
+        self._metrics.count_message(kind, "received", len(data))
         try:
-            request = self._decode(kind, data)
+            request = codec.DECODERS[kind](data)
             reply = handler(request)
         except PeerProtocolError as error:
             self.record_rejection(kind, peer, error)
@@ -251,17 +252,8 @@ class MessageCoder:
             detail = f"the reply has {len(reply_data)} bytes, but the limit is {limits.MESSAGE_BYTES_MAX}"
             self._log(logging.ERROR, kind, peer, "answer_too_large", detail)
             raise TransportError(detail, reason="too_large", retriable=False)
-        self._metrics.count_message(codec.KINDS[type(reply)], codec.get_form_label(reply), "sent", len(reply_data))
+        self._metrics.count_message(codec.KINDS[type(reply)], "sent", len(reply_data))
         return request, reply_data
-
-    def _decode(self, kind: str, data: bytes) -> Request:
-        form = "unknown"
-        try:
-            request = codec.DECODERS[kind](data)
-            form = codec.get_form_label(request)
-        finally:
-            self._metrics.count_message(kind, form, "received", len(data))
-        return request
 
     def record_rejection(self, kind: str, peer: str, error: PeerProtocolError) -> None:
         """Count and log a rejected message."""

@@ -91,6 +91,7 @@ _OUTAGE_POLL_SECONDS: Final = 0.25
 #: The gRPC status for each rejection reason. All other reasons map to INVALID_ARGUMENT.
 _STATUS_BY_REASON: Final = {
     "cluster_mismatch": grpc.StatusCode.FAILED_PRECONDITION,
+    "failure_detection": grpc.StatusCode.FAILED_PRECONDITION,
     "protocol_version": grpc.StatusCode.FAILED_PRECONDITION,
     "not_running": grpc.StatusCode.FAILED_PRECONDITION,
     "wrong_receiver": grpc.StatusCode.FAILED_PRECONDITION,

@@ -53,16 +53,19 @@ class Sender(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     VERSION_MIN_FIELD_NUMBER: _builtins.int
     VERSION_MAX_FIELD_NUMBER: _builtins.int
+    GOSSIPS_HEARTBEATS_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     protocol_version: _builtins.int
     """The version in which this message is written."""
     endpoint: _builtins.str
     """The advertised address, in canonical text form: "10.0.0.1:7000", "[::1]:7000"."""
     generation: _builtins.int
-    """0 if the sender is in its shadow round and has not joined yet. The responder replies without changing its state."""
+    """0 if the sender is still searching for the cluster. The responder replies without changing its state."""
     version_min: _builtins.int
     """The range of versions that the sender supports. A bound that equals `protocol_version` may be omitted."""
     version_max: _builtins.int
+    gossips_heartbeats: _builtins.bool
+    """Whether the sender's failure_detection is "heartbeats". A receiver with the other setting rejects the message."""
     def __init__(
         self,
         *,
@@ -72,10 +75,11 @@ class Sender(_message.Message):
         generation: _builtins.int = ...,
         version_min: _builtins.int = ...,
         version_max: _builtins.int = ...,
+        gossips_heartbeats: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "endpoint", b"endpoint", "generation", b"generation", "protocol_version", b"protocol_version", "version_max", b"version_max", "version_min", b"version_min"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_name", b"cluster_name", "endpoint", b"endpoint", "generation", b"generation", "gossips_heartbeats", b"gossips_heartbeats", "protocol_version", b"protocol_version", "version_max", b"version_max", "version_min", b"version_min"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -95,7 +99,7 @@ class GossipDigest(_message.Message):
     endpoint: _builtins.str
     generation: _builtins.int
     heartbeat: _builtins.int
-    """The latest known heartbeat, which shows that the endpoint is alive."""
+    """The latest known heartbeat. It is 0 if the verdict is odd or the endpoint has published a final status."""
     states_version: _builtins.int
     """The node has all application states up to and including this version."""
     verdict: _builtins.int
@@ -118,136 +122,90 @@ Global___GossipDigest: _TypeAlias = GossipDigest  # noqa: Y015
 
 @_typing.final
 class GossipDigestSyn(_message.Message):
-    """The first message of an exchange, which summarizes everything that the initiator knows."""
+    """The first message of an exchange. It lists no bucket at first, and is sent again for the buckets that differ.
+
+    The checksum of an endpoint is the xxh3_64 of its generation, states_version, verdict and heartbeat, as in its digest
+    and as little-endian uint64, followed by the endpoint. With gossips_heartbeats, 0 stands in for the heartbeat. The
+    checksum of a table or a bucket is the XOR of those of its endpoints. The bucket of an endpoint is its xxh3_128 modulo
+    the number of buckets. A client that does not compute checksums can list the whole table as bucket 0 of 1.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SENDER_FIELD_NUMBER: _builtins.int
     AS_OF_MS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
-    COMPACT_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
+    BUCKET_COUNT_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
-    """The sender's wall clock in Unix milliseconds. Both sides predict heartbeats from this time."""
+    """The sender's wall clock in Unix milliseconds."""
+    checksum: _builtins.int
+    """The checksum of the whole table. It is compared only if `buckets` is empty."""
     receiver: _builtins.str
+    bucket_count: _builtins.int
+    """The number of buckets, which is a power of two up to 256, and the listed ones in ascending order. 0 means 1."""
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
-        """One digest per endpoint that the sender knows, including itself. The list is never truncated. If `compact` is set,
-        it contains only the endpoints that are not in the census.
-        """
+        """One digest for each endpoint in `buckets` that the sender knows. The list is never truncated."""
 
     @_builtins.property
-    def compact(self) -> Global___CompactDigests:
-        """The compact form of the digests. It is sent only to peers whose CAPABILITIES state includes "compact"."""
-
+    def buckets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def heartbeats(self) -> Global___HeartbeatColumn: ...
     def __init__(
         self,
         *,
         sender: Global___Sender | None = ...,
         as_of_ms: _builtins.int = ...,
         digests: _abc.Iterable[Global___GossipDigest] | None = ...,
-        compact: Global___CompactDigests | None = ...,
+        checksum: _builtins.int = ...,
         receiver: _builtins.str = ...,
+        bucket_count: _builtins.int = ...,
+        buckets: _abc.Iterable[_builtins.int] | None = ...,
+        heartbeats: Global___HeartbeatColumn | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "sender", b"sender"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "digests", b"digests", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_count", b"bucket_count", "buckets", b"buckets", "checksum", b"checksum", "digests", b"digests", "heartbeats", b"heartbeats", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GossipDigestSyn: _TypeAlias = GossipDigestSyn  # noqa: Y015
 
 @_typing.final
-class CompactDigests(_message.Message):
-    """Digests without endpoint names and generations. A hash identifies the census, which both sides already know, and the
-    remaining data is sent as columns in census order. The census consists of every (endpoint, generation, interval_ms)
-    that was current at the cut time, sorted by the xxh3_128 of the endpoint. An index is a position in the census, and
-    is valid only within one exchange.
-
-    A column has one symbol per census entry, and each symbol is encoded by its rank in `alphabet`, which lists the most
-    frequent symbol first. `bits` starts with `rice` bit planes of `count` bits each, which hold the low bits of the
-    ranks, plane 0 first. Then, for each entry, it has (rank >> rice) zeros followed by a one. The last byte is padded
-    with zeros. An alphabet of one symbol needs no bits. If the alphabet is empty, `bits` holds one raw symbol per byte.
+class HeartbeatColumn(_message.Message):
+    """With gossips_heartbeats, the heartbeats of all endpoints outside the SYN's buckets that have no final status, in the
+    order of the endpoints. A receiver whose roster_checksum differs ignores the column.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    CUT_BEFORE_MS_FIELD_NUMBER: _builtins.int
-    COUNT_FIELD_NUMBER: _builtins.int
-    CENSUS_HASH_FIELD_NUMBER: _builtins.int
-    BASE_FIELD_NUMBER: _builtins.int
-    ALPHABET_FIELD_NUMBER: _builtins.int
-    RICE_FIELD_NUMBER: _builtins.int
-    BITS_FIELD_NUMBER: _builtins.int
-    ESCAPES_FIELD_NUMBER: _builtins.int
-    BEHIND_HASH_FIELD_NUMBER: _builtins.int
-    RECENT_TICKS_FIELD_NUMBER: _builtins.int
-    RECENT_GAPS_FIELD_NUMBER: _builtins.int
-    RECENT_OFFSETS_FIELD_NUMBER: _builtins.int
-    STATES_HASH_FIELD_NUMBER: _builtins.int
-    cut_before_ms: _builtins.int
-    """The cut time, in milliseconds before as_of_ms. An endpoint that started later is listed in `digests` instead."""
-    count: _builtins.int
-    """The number of census entries, at least 1."""
-    census_hash: _builtins.bytes
-    """The 16-byte xxh3_128 of the census, as computed in gossiper/core/exchange/census.py."""
-    base: _builtins.int
-    """The offset of the heartbeat column. For each entry, both sides compute
-    expected = floor((as_of_ms - 1000 * generation) / interval_ms). The symbols mean:
-      0: the heartbeat is in `escapes`.
-      1: the endpoint has been silent for a long time, and its heartbeat is covered by `behind_hash`.
-      2: the sender knows a higher generation, which is listed in `digests`.
-      s >= 3: the heartbeat is expected - base - (s - 19).
-    """
-    alphabet: _builtins.bytes
-    rice: _builtins.int
-    bits: _builtins.bytes
-    behind_hash: _builtins.int
-    """The xxh3_64, seeded with as_of_ms, of the heartbeats of the entries with symbol 1 (as little-endian int64)."""
-    recent_ticks: _builtins.int
-    """An entry is "recent" if it published an application state within this many ticks before its heartbeat."""
-    states_hash: _builtins.int
-    """The xxh3_64, seeded with as_of_ms, of the states_version of every entry (as little-endian int64), with 0 in place
-    of the recent entries. The verdict of every entry follows in the same form, with 0 for those with symbol 2.
-    """
+    ROSTER_CHECKSUM_FIELD_NUMBER: _builtins.int
+    LAGS_FIELD_NUMBER: _builtins.int
+    roster_checksum: _builtins.int
+    """The xxh3_64 of those endpoints, separated by spaces, followed by their generations as little-endian uint64."""
     @_builtins.property
-    def escapes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The heartbeats of the entries with symbol 0, in census order."""
-
-    @_builtins.property
-    def recent_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The indices of the recent entries. Each is encoded as index - previous index - 1, starting from index -1."""
-
-    @_builtins.property
-    def recent_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each recent entry, its states_version minus max(1, 16 * (heartbeat - recent_ticks))."""
+    def lags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each endpoint, floor((as_of_ms - 1000 * generation) / interval_ms) minus its heartbeat."""
 
     def __init__(
         self,
         *,
-        cut_before_ms: _builtins.int = ...,
-        count: _builtins.int = ...,
-        census_hash: _builtins.bytes = ...,
-        base: _builtins.int = ...,
-        alphabet: _builtins.bytes = ...,
-        rice: _builtins.int = ...,
-        bits: _builtins.bytes = ...,
-        escapes: _abc.Iterable[_builtins.int] | None = ...,
-        behind_hash: _builtins.int = ...,
-        recent_ticks: _builtins.int = ...,
-        recent_gaps: _abc.Iterable[_builtins.int] | None = ...,
-        recent_offsets: _abc.Iterable[_builtins.int] | None = ...,
-        states_hash: _builtins.int = ...,
+        roster_checksum: _builtins.int = ...,
+        lags: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "base", b"base", "behind_hash", b"behind_hash", "bits", b"bits", "census_hash", b"census_hash", "count", b"count", "cut_before_ms", b"cut_before_ms", "escapes", b"escapes", "recent_gaps", b"recent_gaps", "recent_offsets", b"recent_offsets", "recent_ticks", b"recent_ticks", "rice", b"rice", "states_hash", b"states_hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lags", b"lags", "roster_checksum", b"roster_checksum"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompactDigests: _TypeAlias = CompactDigests  # noqa: Y015
+Global___HeartbeatColumn: _TypeAlias = HeartbeatColumn  # noqa: Y015
 
 @_typing.final
 class GossipDigestAck(_message.Message):
@@ -258,10 +216,10 @@ class GossipDigestAck(_message.Message):
     SENDER_FIELD_NUMBER: _builtins.int
     AS_OF_MS_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
-    HEARTBEATS_FIELD_NUMBER: _builtins.int
+    BUCKET_CHECKSUMS_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     DEFERRED_FIELD_NUMBER: _builtins.int
-    COMPACT_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_FIELD_NUMBER: _builtins.int
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     deferred: _builtins.int
@@ -275,90 +233,34 @@ class GossipDigestAck(_message.Message):
         """The endpoints for which the responder requests the states that are newer than `states_version` in `generation`."""
 
     @_builtins.property
-    def heartbeats(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
-        """The endpoints for which only the heartbeat or the verdict is newer at the responder."""
+    def bucket_checksums(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If the SYN lists no bucket and its checksum differs, those of the responder's buckets. Otherwise empty."""
 
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointState]:
-        """The endpoints whose application states are newer at the responder, and the endpoints that the SYN did not list."""
+        """The endpoints in the SYN's buckets that it omits, or of which anything is newer at the responder."""
 
     @_builtins.property
-    def compact(self) -> Global___CompactAnswer:
-        """The reply to a compact SYN. If it is set, `requests` and `heartbeats` contain only endpoints outside the census."""
-
+    def heartbeats(self) -> Global___HeartbeatColumn: ...
     def __init__(
         self,
         *,
         sender: Global___Sender | None = ...,
         as_of_ms: _builtins.int = ...,
         requests: _abc.Iterable[Global___GossipDigest] | None = ...,
-        heartbeats: _abc.Iterable[Global___GossipDigest] | None = ...,
+        bucket_checksums: _abc.Iterable[_builtins.int] | None = ...,
         states: _abc.Iterable[Global___EndpointState] | None = ...,
         deferred: _builtins.int = ...,
-        compact: Global___CompactAnswer | None = ...,
+        heartbeats: Global___HeartbeatColumn | None = ...,
         health_score: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "sender", b"sender"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "compact", b"compact", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_checksums", b"bucket_checksums", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GossipDigestAck: _TypeAlias = GossipDigestAck  # noqa: Y015
-
-@_typing.final
-class CompactAnswer(_message.Message):
-    """The reply to CompactDigests, with columns in the order of the same census."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ALPHABET_FIELD_NUMBER: _builtins.int
-    RICE_FIELD_NUMBER: _builtins.int
-    BITS_FIELD_NUMBER: _builtins.int
-    ESCAPES_FIELD_NUMBER: _builtins.int
-    REQUEST_GAPS_FIELD_NUMBER: _builtins.int
-    REQUEST_VERSIONS_FIELD_NUMBER: _builtins.int
-    LAGGING_HEARTBEATS_FIELD_NUMBER: _builtins.int
-    DIFFERS_FIELD_NUMBER: _builtins.int
-    alphabet: _builtins.bytes
-    """A column of the number of ticks by which each heartbeat is newer at the responder. A symbol s >= 1 means s - 1
-    ticks, and 0 means that the value is in `escapes`. The column is empty if no heartbeat is newer.
-    """
-    rice: _builtins.int
-    bits: _builtins.bytes
-    differs: _builtins.bool
-    """True if the censuses differ, so that nothing was compared, or if `states_hash` differs. A plain SYN finds the cause."""
-    @_builtins.property
-    def escapes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def request_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The indices of the requested entries, encoded like `recent_gaps`, and the responder's states_version for each."""
-
-    @_builtins.property
-    def request_versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def lagging_heartbeats(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """If `behind_hash` did not match, the responder's heartbeats for the entries it covers (0 if unknown in that generation)."""
-
-    def __init__(
-        self,
-        *,
-        alphabet: _builtins.bytes = ...,
-        rice: _builtins.int = ...,
-        bits: _builtins.bytes = ...,
-        escapes: _abc.Iterable[_builtins.int] | None = ...,
-        request_gaps: _abc.Iterable[_builtins.int] | None = ...,
-        request_versions: _abc.Iterable[_builtins.int] | None = ...,
-        lagging_heartbeats: _abc.Iterable[_builtins.int] | None = ...,
-        differs: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alphabet", b"alphabet", "bits", b"bits", "differs", b"differs", "escapes", b"escapes", "lagging_heartbeats", b"lagging_heartbeats", "request_gaps", b"request_gaps", "request_versions", b"request_versions", "rice", b"rice"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CompactAnswer: _TypeAlias = CompactAnswer  # noqa: Y015
 
 @_typing.final
 class GossipDigestAck2(_message.Message):
@@ -731,13 +633,14 @@ class EndpointState(_message.Message):
     RESET_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
+    CONVICTED_SECONDS_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     generation: _builtins.int
     interval_ms: _builtins.int
     """The length of one tick. It is constant within a generation."""
     heartbeat: _builtins.int
     """Normally at least 1. It is 0 if the state was only loaded from disk after a restart. That is allowed only in replies
-    to a shadow round (a sender with generation 0), and is rejected wherever states are applied.
+    to a sender with generation 0, and is rejected wherever states are applied.
     """
     from_version: _builtins.int
     """`values` contains every value with a version in (from_version, states_version] that has not been overwritten.
@@ -751,6 +654,8 @@ class EndpointState(_message.Message):
     """If true, `values` is the full state, and any other key with a version up to states_version no longer exists."""
     verdict: _builtins.int
     """Unlike the other fields, the verdict is set by other members."""
+    convicted_seconds: _builtins.int
+    """The Unix time of the last conviction, from which all nodes count the time until they forget the endpoint."""
     @_builtins.property
     def values(self) -> _containers.RepeatedCompositeFieldContainer[Global___Value]: ...
     def __init__(
@@ -766,10 +671,11 @@ class EndpointState(_message.Message):
         reset: _builtins.bool = ...,
         values: _abc.Iterable[Global___Value] | None = ...,
         verdict: _builtins.int = ...,
+        convicted_seconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "from_version", b"from_version", "gc_version", b"gc_version", "generation", b"generation", "heartbeat", b"heartbeat", "interval_ms", b"interval_ms", "reset", b"reset", "states_version", b"states_version", "values", b"values", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["convicted_seconds", b"convicted_seconds", "endpoint", b"endpoint", "from_version", b"from_version", "gc_version", b"gc_version", "generation", b"generation", "heartbeat", b"heartbeat", "interval_ms", b"interval_ms", "reset", b"reset", "states_version", b"states_version", "values", b"values", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -846,10 +752,8 @@ class Heartbeat(_message.Message):
 
     SENDER_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
-    HEARTBEAT_AGE_MS_FIELD_NUMBER: _builtins.int
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     heartbeat: _builtins.int
-    heartbeat_age_ms: _builtins.int
     health_score: _builtins.int
     @_builtins.property
     def sender(self) -> Global___Sender: ...
@@ -858,12 +762,11 @@ class Heartbeat(_message.Message):
         *,
         sender: Global___Sender | None = ...,
         heartbeat: _builtins.int = ...,
-        heartbeat_age_ms: _builtins.int = ...,
         health_score: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["health_score", b"health_score", "heartbeat", b"heartbeat", "heartbeat_age_ms", b"heartbeat_age_ms", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["health_score", b"health_score", "heartbeat", b"heartbeat", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,11 +802,8 @@ class EchoReply(_message.Message):
 
     SENDER_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
-    HEARTBEAT_AGE_MS_FIELD_NUMBER: _builtins.int
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
     heartbeat: _builtins.int
-    heartbeat_age_ms: _builtins.int
-    """The time since that heartbeat became due on the sender's clock. It reveals the phase of the sender's ticks."""
     health_score: _builtins.int
     """The sender's local health score, from 0 to 8. It rises when the sender is overloaded."""
     @_builtins.property
@@ -913,12 +813,11 @@ class EchoReply(_message.Message):
         *,
         sender: Global___Sender | None = ...,
         heartbeat: _builtins.int = ...,
-        heartbeat_age_ms: _builtins.int = ...,
         health_score: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["health_score", b"health_score", "heartbeat", b"heartbeat", "heartbeat_age_ms", b"heartbeat_age_ms", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["health_score", b"health_score", "heartbeat", b"heartbeat", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -95,7 +95,7 @@ class GossipServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
-        """Sends a SYN and returns the ACK. The responder applies newer heartbeats directly from the SYN.
+        """Sends a SYN and returns the ACK.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,7 +44,7 @@ class GossipServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> GossipServiceAsyncStub: ...
     Exchange: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.GossipDigestSyn, _gossip_pb2.GossipDigestAck]
-    """Sends a SYN and returns the ACK. The responder applies newer heartbeats directly from the SYN."""
+    """Sends a SYN and returns the ACK."""
     Deliver: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.GossipDigestAck2, _gossip_pb2.Receipt]
     """Completes an exchange with the states that the ACK requested."""
     Spread: _grpc.UnaryUnaryMultiCallable[_gossip_pb2.Rumour, _gossip_pb2.Receipt]
@@ -74,7 +74,7 @@ class GossipServiceStub:
 class GossipServiceAsyncStub(GossipServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Exchange: _aio.UnaryUnaryMultiCallable[_gossip_pb2.GossipDigestSyn, _gossip_pb2.GossipDigestAck]  # type: ignore[assignment]
-    """Sends a SYN and returns the ACK. The responder applies newer heartbeats directly from the SYN."""
+    """Sends a SYN and returns the ACK."""
     Deliver: _aio.UnaryUnaryMultiCallable[_gossip_pb2.GossipDigestAck2, _gossip_pb2.Receipt]  # type: ignore[assignment]
     """Completes an exchange with the states that the ACK requested."""
     Spread: _aio.UnaryUnaryMultiCallable[_gossip_pb2.Rumour, _gossip_pb2.Receipt]  # type: ignore[assignment]
@@ -107,7 +107,7 @@ class GossipServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _gossip_pb2.GossipDigestSyn,
         context: _ServicerContext,
     ) -> _typing.Union[_gossip_pb2.GossipDigestAck, _abc.Awaitable[_gossip_pb2.GossipDigestAck]]:
-        """Sends a SYN and returns the ACK. The responder applies newer heartbeats directly from the SYN."""
+        """Sends a SYN and returns the ACK."""
 
     @_abc_1.abstractmethod
     def Deliver(

@@ -18,29 +18,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from typing import Final, Protocol, TypeVar
 
-import numpy as np
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
 
 from gossiper import limits
 from gossiper.core.messages import (
-    CompactDigests,
+    Buckets,
     Conviction,
-    DigestColumns,
     EchoReply,
     EchoRequest,
     EndpointState,
     Farewell,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
     Heartbeat,
+    HeartbeatColumn,
     IndirectEchoAck,
     IndirectEchoRequest,
-    Int64Column,
     Message,
     Receipt,
     Removal,
@@ -61,12 +61,6 @@ from gossiper.core.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
-from gossiper.wire.compact import (
-    decode_compact_digests,
-    decode_compact_reply,
-    encode_compact_digests,
-    encode_compact_reply,
-)
 from gossiper.wire.user_events import decode_user_events, encode_user_event
 from gossiper.wire.views import decode_view_reply, encode_view_reply
 from peerkit.rpc.safe_parse import parse
@@ -90,12 +84,6 @@ KINDS: Final[dict[type[Message], str]] = {
     ViewRequest: "view_request",
     ViewReply: "view_reply",
 }
-
-
-def get_form_label(message: Message) -> str:
-    """Return the ``form`` label for metrics: ``compact`` for a SYN or ACK with compact columns, otherwise ``plain``."""
-    is_compact = isinstance(message, GossipDigestSyn | GossipDigestAck) and message.compact is not None
-    return "compact" if is_compact else "plain"
 
 
 _P = TypeVar("_P", bound=ProtobufMessage)
@@ -138,23 +126,29 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
     sender = _encode_sender(message.sender)
     match message:
         case GossipDigestSyn():
-            syn = gossip_pb2.GossipDigestSyn(sender=sender, as_of_ms=message.as_of_ms, receiver=message.receiver)
-            _add_digests(syn.digests, message.digests)
-            if message.compact is not None:
-                syn.compact.CopyFrom(encode_compact_digests(message.compact, message.as_of_ms))
+            syn = gossip_pb2.GossipDigestSyn(
+                sender=sender,
+                as_of_ms=message.as_of_ms,
+                checksum=message.checksum,
+                receiver=message.receiver,
+                heartbeats=_encode_column(message.heartbeats),
+            )
+            if message.buckets.indexes:
+                syn.bucket_count = message.buckets.total
+                syn.buckets.extend(message.buckets.indexes)
+                _add_digests(syn.digests, message.digests)
             return syn
         case GossipDigestAck():
             ack = gossip_pb2.GossipDigestAck(
                 sender=sender,
                 as_of_ms=message.as_of_ms,
                 states=map(_encode_state, message.states),
+                bucket_checksums=message.bucket_checksums,
                 deferred=message.deferred,
+                heartbeats=_encode_column(message.heartbeats),
                 health_score=message.health_score,
             )
             _add_digests(ack.requests, message.requests)
-            _add_digests(ack.heartbeats, message.heartbeats)
-            if message.compact is not None:
-                ack.compact.CopyFrom(encode_compact_reply(message.compact))
             return ack
         case GossipDigestAck2():
             return gossip_pb2.GossipDigestAck2(
@@ -190,7 +184,6 @@ def _encode_liveness_message(
             return wire_type(
                 sender=sender,
                 heartbeat=message.heartbeat,
-                heartbeat_age_ms=message.heartbeat_age_ms,
                 health_score=message.health_score,
             )
         case WatchRequest():
@@ -207,17 +200,16 @@ def _encode_liveness_message(
             return gossip_pb2.Suspicion(sender=sender, suspects=map(_encode_silent_member, message.suspects))
 
 
-def _add_digests(wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], digest_columns: DigestColumns) -> None:
-    if not len(digest_columns):
-        return
-    for endpoint, generation, heartbeat, version, verdict in zip(
-        digest_columns.endpoints,
-        digest_columns.generations.tolist(),
-        digest_columns.heartbeats.tolist(),
-        digest_columns.states_versions.tolist(),
-        digest_columns.verdicts.tolist(),
-        strict=True,
-    ):
+def _encode_column(column: HeartbeatColumn | None) -> gossip_pb2.HeartbeatColumn | None:
+    if column is None:
+        return None
+    return gossip_pb2.HeartbeatColumn(roster_checksum=column.roster_checksum, lags=column.lags)
+
+
+def _add_digests(
+    wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], digests: Sequence[GossipDigest]
+) -> None:
+    for endpoint, generation, version, verdict, heartbeat in digests:
         # Constructing the digest in place is twice as fast as creating it and then appending it.
         wire.add(endpoint=endpoint, generation=generation, heartbeat=heartbeat, states_version=version, verdict=verdict)
 
@@ -232,6 +224,7 @@ def _encode_sender(sender: Sender) -> gossip_pb2.Sender:
         generation=sender.generation,
         version_min=0 if sender.version_min == sender.protocol_version else sender.version_min,
         version_max=0 if sender.version_max == sender.protocol_version else sender.version_max,
+        gossips_heartbeats=sender.failure_detection == "heartbeats",
     )
 
 
@@ -246,6 +239,7 @@ def _encode_state(state: EndpointState) -> gossip_pb2.EndpointState:
         gc_version=state.gc_version,
         reset=state.reset,
         verdict=state.verdict,
+        convicted_seconds=state.convicted_seconds,
     )
     values = state.values
     is_small = (
@@ -287,28 +281,28 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
     """Decode a SYN."""
     wire = _parse(gossip_pb2.GossipDigestSyn, data)
     sender = _decode_sender(wire)
+    buckets, digests = _decode_buckets(wire), _decode_digests("digests", wire.digests)
+    if digests and not buckets.indexes:
+        reject("invalid_field", "a SYN with digests must list the buckets that they cover")
     as_of_ms = check_number("as_of_ms", wire.as_of_ms)
-    compact = decode_compact_digests(wire.compact, as_of_ms) if wire.HasField("compact") else None
-    digests = _decode_digests("digests", wire.digests)
-    return GossipDigestSyn(sender, as_of_ms, digests, compact, receiver=_decode_receiver(wire))
+    return GossipDigestSyn(
+        sender, as_of_ms, wire.checksum, buckets, digests, _decode_column(wire), _decode_receiver(wire)
+    )
 
 
-def decode_ack(data: bytes, syn_digests: CompactDigests | None = None) -> GossipDigestAck:
-    """Decode an ACK. ``syn_digests`` are the compact digests of the corresponding SYN, if it had any."""
+def decode_ack(data: bytes) -> GossipDigestAck:
+    """Decode an ACK."""
     wire = _parse(gossip_pb2.GossipDigestAck, data)
     sender = _decode_sender(wire)
-    if wire.HasField("compact") and syn_digests is None:
-        reject("malformed", "got a compact ACK in reply to a SYN that was not compact")
+    _check_bucket_count(len(wire.bucket_checksums) or 1)
     return GossipDigestAck(
         sender,
         check_number("as_of_ms", wire.as_of_ms),
+        tuple(wire.bucket_checksums),
         _decode_digests("requests", wire.requests),
-        _decode_digests("heartbeats", wire.heartbeats),
         _decode_states(wire.states),
         wire.deferred,
-        decode_compact_reply(wire.compact, syn_digests)
-        if syn_digests is not None and wire.HasField("compact")
-        else None,
+        _decode_column(wire),
         _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
     )
 
@@ -412,7 +406,7 @@ def decode_reply_to(request: Request, data: bytes) -> Reply:
         case WatchRequest():
             return Heartbeat(*_decode_heartbeat_fields(_parse(gossip_pb2.Heartbeat, data)))
         case GossipDigestSyn():
-            return decode_ack(data, request.compact)
+            return decode_ack(data)
         case EchoRequest():
             return EchoReply(*_decode_heartbeat_fields(_parse(gossip_pb2.EchoReply, data)))
         case ViewRequest():
@@ -423,11 +417,10 @@ def decode_reply_to(request: Request, data: bytes) -> Reply:
             return Receipt(_check_range("the number of updated states", updated_count, 0, limits.ENDPOINTS_MAX))
 
 
-def _decode_heartbeat_fields(wire: gossip_pb2.Heartbeat | gossip_pb2.EchoReply) -> tuple[Sender, int, int, int]:
+def _decode_heartbeat_fields(wire: gossip_pb2.Heartbeat | gossip_pb2.EchoReply) -> tuple[Sender, int, int]:
     return (
         _decode_sender(wire),
         check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
-        check_number("heartbeat_age_ms", wire.heartbeat_age_ms, "invalid_heartbeat"),
         _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
     )
 
@@ -480,7 +473,8 @@ def _decode_sender(message: _MessageWithSender) -> Sender:
     if not version_min <= version <= version_max:
         reject("protocol_version", f"version {version} is outside the sender's own range {version_min}-{version_max}")
     generation = check_number("generation of the sender", wire.generation, "invalid_generation")
-    sender = Sender(name, version, check_endpoint(wire.endpoint), generation, version_min, version_max)
+    detection = "heartbeats" if wire.gossips_heartbeats else "monitors"
+    sender = Sender(name, version, check_endpoint(wire.endpoint), generation, version_min, version_max, detection)
     # The rest of the message may be invalid in this version, which would hide the cause.
     check_protocol_version(sender)
     return sender
@@ -505,37 +499,45 @@ def _decode_endpoints(
     return endpoints
 
 
-def _decode_column(field_name: str, values: Sequence[int], endpoints: tuple[str, ...], reason: str) -> Int64Column:
-    """Check that all uint64 ``values`` are below ``limits.INTEGER_MAX``, and return them as an int64 column."""
-    column = np.array(values, dtype=np.uint64)
-    is_out_of_range = column >= limits.INTEGER_MAX
-    if is_out_of_range.any():
-        index = int(is_out_of_range.argmax())
-        reject(reason, f"{field_name} of {endpoints[index]} must be below 2**62, got {column[index]}")
-    return column.astype(np.int64)
+def _check_bucket_count(count: int) -> int:
+    if count > limits.BUCKETS_MAX or count.bit_count() != 1:
+        reject("invalid_field", f"the number of buckets must be a power of two up to {limits.BUCKETS_MAX}, got {count}")
+    return count
 
 
-def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) -> DigestColumns:
+def _decode_buckets(wire: gossip_pb2.GossipDigestSyn) -> Buckets:
+    total = _check_bucket_count(wire.bucket_count or 1)
+    _check_count("buckets", len(wire.buckets), total)
+    indexes = tuple(wire.buckets)
+    if any(index >= following for index, following in pairwise((*indexes, total))):
+        reject("invalid_field", f"the buckets must be in ascending order and below {total}")
+    return Buckets(total, indexes)
+
+
+def _decode_column(wire: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck) -> HeartbeatColumn | None:
+    """Decode the heartbeats. Any lag is valid, because the engine checks each heartbeat that results from one."""
+    if not wire.HasField("heartbeats"):
+        return None
+    _check_count("heartbeats", len(wire.heartbeats.lags), limits.ENDPOINTS_MAX)
+    return HeartbeatColumn(wire.heartbeats.roster_checksum, wire.heartbeats.lags[:])
+
+
+def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) -> tuple[GossipDigest, ...]:
     if not wire:
-        return DigestColumns.empty()
-    digests = wire[:]  # Iterate only once, because each pass over a repeated field creates new objects.
-    endpoints = _decode_endpoints(field_name, digests, limits.ENDPOINTS_MAX)
-    generations = _decode_column(
-        "generation", [digest.generation for digest in digests], endpoints, "invalid_generation"
+        return ()
+    _check_count(field_name, len(wire), limits.ENDPOINTS_MAX)
+    items = wire[:]  # Iterate only once, because each pass over a repeated field creates new objects.
+    return tuple(map(_decode_digest, _decode_endpoints(field_name, items, limits.ENDPOINTS_MAX), items))
+
+
+def _decode_digest(endpoint: str, wire: gossip_pb2.GossipDigest) -> GossipDigest:
+    return GossipDigest(
+        endpoint,
+        check_number("generation", wire.generation, "invalid_generation"),
+        check_number("states_version", wire.states_version),
+        check_number("verdict", wire.verdict),
+        check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
     )
-    heartbeats = _decode_column("heartbeat", [digest.heartbeat for digest in digests], endpoints, "invalid_heartbeat")
-    versions = _decode_column(
-        "states_version", [digest.states_version for digest in digests], endpoints, "invalid_field"
-    )
-    is_ahead = (versions >> COUNTER_BITS) > heartbeats
-    if is_ahead.any():
-        index = int(is_ahead.argmax())
-        reject(
-            "invalid_field",
-            f"states_version {versions[index]} of {endpoints[index]} is later than its heartbeat {heartbeats[index]}",
-        )
-    verdicts = _decode_column("verdict", [digest.verdict for digest in digests], endpoints, "invalid_field")
-    return DigestColumns(endpoints, generations, heartbeats, versions, verdicts)
 
 
 def _decode_silent_members(field_name: str, wire: Sequence[gossip_pb2.SilentMember]) -> tuple[SilentMember, ...]:
@@ -568,6 +570,8 @@ def _decode_conviction(endpoint: str, wire: gossip_pb2.Conviction) -> Conviction
 
 
 def _decode_states(wire: Sequence[gossip_pb2.EndpointState]) -> tuple[EndpointState, ...]:
+    if not wire:
+        return ()
     endpoints = _decode_endpoints("states", wire, limits.STATES_PER_MESSAGE_MAX)
     return tuple(map(_decode_state, endpoints, wire))
 
@@ -597,8 +601,9 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
     if wire.reset and from_version != 0:
         reject("invalid_field", f"the full state of {endpoint} must have from_version 0, got {from_version}")
     verdict = check_number("verdict", wire.verdict)
+    convicted_seconds = check_number("convicted_seconds", wire.convicted_seconds)
     # Clear the fields that change while the values stay the same, so that the rest can serve as the cache key.
-    wire.heartbeat = wire.verdict = 0
+    wire.heartbeat = wire.verdict = wire.convicted_seconds = 0
     if len(wire.values) <= _CACHED_VALUES_MAX and len(data := wire.SerializeToString()) <= _CACHED_BYTES_MAX:
         values, latest_version = _decode_cached_values(data)
     else:
@@ -617,6 +622,7 @@ def _decode_state(endpoint: str, wire: gossip_pb2.EndpointState) -> EndpointStat
         gc_version,
         wire.reset,
         verdict,
+        convicted_seconds,
     )
 
 

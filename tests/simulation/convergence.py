@@ -14,9 +14,7 @@ from typing import Final
 
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.engine import GossipEngine
-from gossiper.core.messages import VersionedValue
-from gossiper.core.state import is_conviction
-from gossiper.core.table import LIVENESS, NO_EXPIRY, LivenessCode
+from gossiper.core.messages import Liveness, VersionedValue
 from tests.simulation.machine import Machine
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
@@ -100,17 +98,17 @@ def _find_lagging_peers(
     for engine in engines:
         table, observer = engine.state.table, engine.config.endpoint
         for endpoint, target_version in target_versions.items():
-            slot = table.find_slot(endpoint)
-            known_version = (0, 0) if slot is None else (int(table.generation[slot]), int(table.states_version[slot]))
-            if slot is None or known_version < target_version:
+            member = table.get(endpoint)
+            known_version = (0, 0) if member is None else (member.generation, member.states_version)
+            if member is None or known_version < target_version:
                 detail = f"{observer} has {endpoint} at (generation, version) {known_version}, not {target_version}"
                 yield ("core_state_outdated", detail), 0
                 continue
             counts = world.owners.generations[endpoint][known_version[0]].conviction_counts
             rounds = PROBATION_ROUNDS[min(max(counts.values(), default=1), len(PROBATION_ROUNDS)) - 1]
-            if table.liveness[slot] != LivenessCode.ALIVE:
-                yield ("core_not_alive", f"{observer} considers {endpoint} {LIVENESS[table.liveness[slot]]}"), rounds
-            elif endpoint == observer and engine.state.uses_monitors and is_conviction(table.verdict.item(slot)):
+            if member.liveness is not Liveness.ALIVE:
+                yield ("core_not_alive", f"{observer} considers {endpoint} {member.liveness}"), rounds
+            elif endpoint == observer and member.is_convicted:
                 yield ("core_not_alive", f"{observer} considers itself convicted"), rounds
 
 
@@ -118,10 +116,9 @@ def _find_unequal_verdicts(engines: list[GossipEngine]) -> Iterator[Difference]:
     """Yield a difference for each endpoint on whose verdict the engines disagree."""
     verdicts: dict[str, int] = {}
     for engine in engines:
-        table = engine.state.table
-        for slot in (table.in_use & (table.generation > 0)).nonzero()[0].tolist():
-            endpoint, verdict = table.get_endpoint(slot), table.verdict.item(slot)
-            if verdicts.setdefault(endpoint, verdict) != verdict:
+        for member in engine.state.table:
+            endpoint, verdict = member.endpoint, member.verdict
+            if member.generation and verdicts.setdefault(endpoint, verdict) != verdict:
                 detail = f"{engine.config.endpoint} has verdict {verdict} on {endpoint}, others {verdicts[endpoint]}"
                 yield "verdicts_differ", detail
 
@@ -138,20 +135,19 @@ def _find_unequal_views(engines: list[GossipEngine]) -> Iterator[Difference]:
 
 def _get_view(engine: GossipEngine) -> dict[str, tuple[int, int, dict[str, VersionedValue]]]:
     """Return each endpoint's generation, version and values. Tombstones are omitted, because purge times vary."""
-    table = engine.state.table
     return {
-        table.get_endpoint(slot): (
-            int(table.generation[slot]),
-            int(table.states_version[slot]),
+        member.endpoint: (
+            member.generation,
+            member.states_version,
             {
                 key: value
-                for key, value in table.states[slot].items()
+                for key, value in member.values.items()
                 # A restart preserves only a few values of a member that has left or was removed.
-                if not value.deleted and (table.expire_ms[slot] == NO_EXPIRY or key == ApplicationState.STATUS)
+                if not value.deleted and (not member.is_gone or key == ApplicationState.STATUS)
             },
         )
-        for slot in table.used_slots().tolist()
-        if table.generation[slot]
+        for member in engine.state.table
+        if member.generation
     }
 
 
@@ -170,9 +166,9 @@ def _find_silent_live_peers(world: World, engines: list[GossipEngine]) -> Iterat
         if all(is_cut(other, endpoint) or is_cut(endpoint, other) for other in running_endpoints - {endpoint})
     }
     for engine in engines:
-        for slot in engine.state.live_slots().tolist():
-            endpoint = engine.state.table.get_endpoint(slot)
+        for member in engine.state.peers.live:
+            endpoint = member.endpoint
             if endpoint not in running_endpoints:
                 yield "silent_but_alive", f"{engine.config.endpoint} considers the silent node {endpoint} alive"
-            elif endpoint in unreachable_endpoints and engine.state.uses_monitors:
+            elif endpoint in unreachable_endpoints and engine.config.failure_detection == "monitors":
                 yield "unreachable_but_alive", f"{engine.config.endpoint} considers the unreachable {endpoint} alive"

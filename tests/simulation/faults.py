@@ -325,8 +325,8 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     if machine.node is None or machine.paused or observer is None or observer.engine.stopped:
         return
     state = observer.engine.state
-    state.purge_tombstones(int(state.table.states_version[state.local_slot]))
-    observer.record_local_slot()
+    state.purge_tombstones(state.table.local.states_version)
+    observer.record_local()
 
 
 async def disable(world: World, machine: Machine, _rng: Random, seconds: float) -> None:

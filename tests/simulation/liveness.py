@@ -29,8 +29,8 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointDead, EndpointSuspected, Event
-from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, Suspicion
-from gossiper.core.table import LIVENESS, LivenessCode
+from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, Liveness, Suspicion
+from gossiper.core.member import Member
 from gossiper.errors import CONNECTION_REFUSED
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.owners import Generation, Owners
@@ -48,7 +48,7 @@ CONVICTION_FAULT_SECONDS: Final = 60.0
 #: The number of votes that a conviction needs, if the cluster has this many other members that can vote.
 VOTES_MIN: Final = 3
 
-_LIVE_CODES: Final = frozenset({LivenessCode.ALIVE, LivenessCode.SUSPECT})
+_LIVE_CODES: Final = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class Contact:
 class LivenessView:
     """A node's opinion of one generation after the previous step."""
 
-    liveness: int = LivenessCode.UNKNOWN
+    liveness: Liveness = Liveness.UNKNOWN
     verdict: int = 0
 
 
@@ -77,7 +77,7 @@ class LivenessChecker:
     def __init__(self, engine: GossipEngine, owners: Owners, network: SimulatedNetwork) -> None:
         self._owners, self._network = owners, network
         self._name, self._table = engine.config.endpoint, engine.state.table
-        self._uses_monitors = engine.config.uses_monitors
+        self._uses_monitors = engine.config.failure_detection == "monitors"
         self._contacts: dict[tuple[str, int], Contact] = {}
         self._reached: tuple[str, int] | None = None
         """The endpoint and generation that the current event shows to be reachable."""
@@ -139,23 +139,22 @@ class LivenessChecker:
     # -- views -------------------------------------------------------------------------------------------------------
 
     def check_peer(
-        self, slot: int, view: LivenessView, notifications: list[Event], *, is_stopped: bool, heartbeat_at: float
+        self, member: Member, view: LivenessView, notifications: list[Event], *, is_stopped: bool, heartbeat_at: float
     ) -> None:
-        """Check the changes of a peer's slot since ``view``, and update ``view``.
+        """Check the changes of a peer since ``view``, and update ``view``.
 
         ``is_stopped`` is True if this node knows that the peer has shut down. ``heartbeat_at`` is the time at which the
         peer produced the latest heartbeat that this node knows.
         """
-        table = self._table
-        liveness, verdict = table.liveness.item(slot), table.verdict.item(slot)
+        liveness, verdict = member.liveness, member.verdict
         if (liveness, verdict) == (view.liveness, view.verdict):
             return
-        endpoint, generation = key = table.get_endpoint(slot), table.generation.item(slot)
+        endpoint, generation = key = member.endpoint, member.generation
         truth, location = self._get_truth(*key), f"{self._name}: {endpoint} generation {generation}"
         events = [event for event in notifications if getattr(event, "endpoint", "") == endpoint]
         was_alive, is_alive = view.liveness in _LIVE_CODES, liveness in _LIVE_CODES
         if was_alive != is_alive and not events:
-            raise Violation("event_missing", f"{location}: liveness changed to {LIVENESS[liveness]} without an event")
+            raise Violation("event_missing", f"{location}: liveness changed to {liveness} without an event")
         if is_alive and is_stopped:
             raise Violation("stopped_generation_revived", f"{location} is alive after it shut down")
         is_admitted = self._uses_monitors and verdict % 2 and verdict in truth.verdicts
@@ -186,8 +185,7 @@ class LivenessChecker:
             is_withdrawn = observer == self._name and not (has_vote or is_repetition)
             if observer not in self._get_truth(*key).voters or is_withdrawn:
                 raise Violation("vote_never_cast", f"{location} was convicted with a vote that {observer} never cast")
-        table = self._table
-        voter_count = int((table.in_use & (table.liveness == LivenessCode.ALIVE) & ~table.uses_heartbeats).sum())
+        voter_count = sum(member.liveness is Liveness.ALIVE for member in self._table)
         if len(set(observers)) < min(VOTES_MIN, voter_count) and not (is_repetition and has_vote):
             invariant = "conviction_without_probe" if is_repetition else "conviction_without_agreement"
             raise Violation(invariant, f"{location} was convicted with the votes of only {observers}")

@@ -1,6 +1,6 @@
 """Invariant checks that run after every engine step and compare its view with what each node actually published.
 
-An observer remembers its node's view from before the step, and checks every slot that has changed. It does not rely on
+An observer remembers its node's view from before the step, and checks every member that has changed. It does not rely on
 the engine's own bookkeeping. The invariants of failure detection are in ``liveness``.
 """
 
@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Final
 from unittest.mock import patch
 
-import numpy as np
 
 from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, parse_status
 from gossiper.core.effects import (
@@ -35,7 +34,7 @@ from gossiper.core.effects import (
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointForgotten, EndpointReplaced, Event
 from gossiper.core.messages import VersionedValue
-from gossiper.core.table import LivenessCode
+from gossiper.core.member import Member
 from gossiper.core.versions import Now, tick_of
 from gossiper.errors import CONNECTION_REFUSED, GossipError
 from gossiper.limits import ENDPOINTS_MAX, STATES_PER_ENDPOINT_MAX
@@ -107,7 +106,7 @@ class Observer:
         self._name = engine.config.endpoint
         self._table = engine.state.table
         self._views: dict[str, EndpointView] = {}
-        self._columns: np.ndarray = np.zeros(0)
+        self._counters: dict[Member, tuple[object, ...]] = {}
         self._highest_generations: dict[str, int] = {}
         """The highest generation ever seen for each endpoint."""
         self._retired_generations: dict[str, int] = {}
@@ -116,31 +115,25 @@ class Observer:
         self._local_state: tuple[int, int, object] = (0, 0, None)
         if owners.get_generation(self._name, engine.generation) is not None:
             raise Violation("generation_reused", f"{self._name} reused generation {engine.generation}")
-        self.record_local_slot()
+        self.record_local()
 
     def check(self, event: EngineEvent, effects: list[Effect], now: Now) -> None:
         """Check the step that handled ``event`` against the node's previous view and what its peers published."""
         self._check_effects(event, effects)
-        self._check_local_slot(event, now)
+        self._check_local(event, now)
         self._liveness.check_messages(event, effects, now.monotonic)
         table = self._table
-        columns = np.array(
-            (table.in_use, table.generation, table.heartbeat, table.states_version, table.liveness, table.verdict)
-        )
         notifications = [effect.event for effect in effects if type(effect) is Notify]
-        old_columns, self._columns = self._columns, columns
-        if notifications or columns.shape != old_columns.shape:
-            is_changed = table.in_use
-        else:
-            is_changed = (columns != old_columns).any(axis=0)
-        if not (slots := is_changed.nonzero()[0].tolist()):
+        old_counters = self._counters
+        self._counters = {m: (m.heartbeat, m.states_version, m.state, m.verdict) for m in table}
+        if not notifications and self._counters == old_counters:
             return
         self._record_retired_generations(notifications)
         for endpoint in [endpoint for endpoint in self._views if endpoint not in table]:
             del self._views[endpoint]
-        for slot in slots:
-            if table.in_use[slot] and slot != self.engine.state.local_slot:
-                self._check_slot(table.get_endpoint(slot), slot, event, notifications)
+        for member, counters in self._counters.items():
+            if member is not table.local and (notifications or counters != old_counters.get(member)):
+                self._check_peer(member, event, notifications)
 
     # -- effects -----------------------------------------------------------------------------------------------------
 
@@ -167,47 +160,47 @@ class Observer:
             self._check_published(version, values)
 
     def _check_published(self, version: int, values: Mapping[str, str | None]) -> None:
-        """Check that the local slot holds the ``values`` that were reported as published at ``version``."""
+        """Check that the local state holds the ``values`` that were reported as published at ``version``."""
         for key, text in values.items():
-            value = self._table.states[self.engine.state.local_slot].get(key)
+            value = self._table.local.values.get(key)
             expected = (text or "", text is None)
             if value is None or value.version < version:
                 raise Violation("publish_lost", f"{self._name}: {key} is {_format_value(value)}, expected {text!r}")
             if value.version == version and (value.value, value.deleted) != expected:
                 raise Violation("publish_lost", f"{self._name}: {key} is {_format_value(value)}, expected {text!r}")
 
-    # -- the local slot ----------------------------------------------------------------------------------------------
+    # -- the local state ----------------------------------------------------------------------------------------------
 
-    def _check_local_slot(self, event: EngineEvent, now: Now) -> None:
-        slot = self.engine.state.local_slot
+    def _check_local(self, event: EngineEvent, now: Now) -> None:
+        local = self._table.local
         generation, version, states = self._local_state
-        has_changed = self._table.states[slot] is not states or self._table.states_version[slot] != version
-        if has_changed or self._table.generation[slot] != generation:
+        has_changed = local.values is not states or local.states_version != version
+        if has_changed or local.generation != generation:
             if isinstance(event, RequestReceived | ReplyReceived | SendFailed | HeartbeatReceived | WatchEnded):
-                raise Violation("write_by_non_owner", f"{self._name}: {type(event).__name__} changed the local slot")
-            self.record_local_slot()
+                raise Violation("write_by_non_owner", f"{self._name}: {type(event).__name__} changed the local state")
+            self.record_local()
         truth, heartbeat = (
             self._owners.get_generation(self._name, self._local_state[0]),
-            int(self._table.heartbeat[slot]),
+            local.heartbeat,
         )
         if truth is None or heartbeat < truth.heartbeat:
             raise Violation("owner_state_regressed", f"{self._name}: the local heartbeat decreased to {heartbeat}")
         truth.record_heartbeat(heartbeat, now)
         truth.has_ended |= self.engine.stopped
 
-    def record_local_slot(self) -> None:
-        """Record the current contents of the local slot as ground truth."""
-        table, slot = self._table, self.engine.state.local_slot
-        generation, version, states = int(table.generation[slot]), int(table.states_version[slot]), table.states[slot]
+    def record_local(self) -> None:
+        """Record the current contents of the local state as ground truth."""
+        local = self._table.local
+        generation, version, states = local.generation, local.states_version, local.values
         if generation < self._local_state[0]:
             raise Violation("generation_regressed", f"{self._name}: the local generation decreased to {generation}")
         if generation > self._local_state[0] > 0:
             self._owners.generations[self._name][self._local_state[0]].has_ended = True
-        heartbeat, gc_version = int(table.heartbeat[slot]), int(table.gc_version[slot])
+        heartbeat, gc_version = local.heartbeat, local.gc_version
         self._owners.record_write(self._name, generation, heartbeat, version, gc_version, states)
         self._local_state = generation, version, states
 
-    # -- peer slots --------------------------------------------------------------------------------------------------
+    # -- peers --------------------------------------------------------------------------------------------------
 
     def _record_retired_generations(self, notifications: list[Event]) -> None:
         """Record the generations that were replaced or have expired, and therefore must not reappear."""
@@ -217,11 +210,10 @@ class Observer:
             if isinstance(event, EndpointReplaced | EndpointForgotten) and (is_replaced or is_expired):
                 self._retired_generations[event.old.endpoint] = event.old.generation
 
-    def _check_slot(self, endpoint: str, slot: int, event: EngineEvent, notifications: list[Event]) -> None:
-        table = self._table
-        generation, liveness = int(table.generation[slot]), int(table.liveness[slot])
+    def _check_peer(self, member: Member, event: EngineEvent, notifications: list[Event]) -> None:
+        endpoint, generation = member.endpoint, member.generation
         if not generation:  # a peer saved by an earlier run, with no known state
-            if liveness == LivenessCode.ALIVE:
+            if member.is_alive:
                 raise Violation(
                     "saved_peer_alive_without_state", f"{self._name}: saved peer {endpoint} is alive but has no state"
                 )
@@ -239,16 +231,16 @@ class Observer:
                     f"{location} is older than known generation {self._highest_generations[endpoint]}",
                 )
             if isinstance(event, RemoveRequested | AssassinateRequested):
-                self._owners.record_removal(endpoint, generation, int(table.heartbeat[slot]), table.states[slot])
+                self._owners.record_removal(endpoint, generation, member.heartbeat, member.values)
             self._highest_generations[endpoint] = generation
             view = self._views[endpoint] = EndpointView(generation)
         truth = self._owners.get_generation(endpoint, generation)
         if truth is None:
             raise Violation("phantom_generation", f"{location} was never started by its owner")
-        self._check_heartbeat(view, int(table.heartbeat[slot]), truth, location)
-        self._check_states(slot, view, truth, location)
+        self._check_heartbeat(view, member.heartbeat, truth, location)
+        self._check_states(member, view, truth, location)
         self._liveness.check_peer(
-            slot, view.liveness, notifications, is_stopped=view.stopped, heartbeat_at=view.heartbeat_at
+            member, view.liveness, notifications, is_stopped=view.stopped, heartbeat_at=view.heartbeat_at
         )
 
     def _check_heartbeat(self, view: EndpointView, heartbeat: int, truth: Generation, location: str) -> None:
@@ -269,10 +261,10 @@ class Observer:
         view.heartbeat = heartbeat
         view.heartbeat_at = max(view.heartbeat_at, truth.heartbeat_times.get(heartbeat, -math.inf))
 
-    def _check_states(self, slot: int, view: EndpointView, truth: Generation, location: str) -> None:
+    def _check_states(self, member: Member, view: EndpointView, truth: Generation, location: str) -> None:
         """Check that the owner wrote every value, and that none is missing up to ``states_version``."""
         table = self._table
-        version, states = int(table.states_version[slot]), table.states[slot]
+        version, states = member.states_version, member.values
         if version == view.states_version and states is view.states:
             return
         if version < view.states_version:

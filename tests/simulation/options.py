@@ -151,10 +151,8 @@ class Swarm:
     """The fraction of crashed or stopped nodes that stay down until the fault phase ends."""
     damage: float
     """The fraction of restarting nodes whose files are lost or corrupted, or whose address changes."""
-    plain_digest_fraction: float
-    """The fraction of members that emulate an older release without support for compact digests."""
     detection: str
-    """The failure detection mode, as in ``GossipConfig.failure_detection``, or "mixed"."""
+    """The failure detection mode, as in ``GossipConfig.failure_detection``."""
     keys: int
     operations_per_second: float
     """The rate of client operations on the store."""
@@ -185,7 +183,6 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         fault_seconds_max=rng.choice([5.0, 25.0, 60.0]),
         stay_down_fraction=0.0 if options.store else rng.uniform(0.0, 0.3),
         damage=0.0 if options.store else rng.choice([0.0, 0.2, 0.6]),
-        plain_digest_fraction=rng.choice([0.0, 0.0, 0.2, 0.6]),
         detection=rng.choice(["monitors", "monitors", "heartbeats"]),
         keys=rng.choice([3, 8, 40, 200]),
         operations_per_second=rng.uniform(2.0, 20.0),
@@ -206,8 +203,6 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         )
     if options.overload:
         return replace(swarm, nodes=options.nodes or rng.randint(*OVERLOAD_NODES), detection="monitors")
-    if rng.random() < MIXED_FRACTION:
-        swarm = replace(swarm, detection="mixed")
     if rng.random() < LARGE_FRACTION and not options.store:  # Every store node is a replica of every row.
         swarm = replace(swarm, nodes=options.nodes or rng.randint(*LARGE_NODES))
     if not options.leaders:

@@ -105,8 +105,7 @@ class World:
         detection = self.swarm.detection
         gossip = {
             "shadow_timeout_seconds": 10.0,
-            "digest_form": "plain" if rng.random() < self.swarm.plain_digest_fraction else "compact",
-            "failure_detection": rng.choice(["monitors", "heartbeats"]) if detection == "mixed" else detection,
+            "failure_detection": detection,
         }
         if self.options.store:
             settings |= {

@@ -54,7 +54,7 @@ class Cluster:
     """A set of engines that share one clock and a network without latency."""
 
     def __init__(self, size: int, *, seed: int = 0, cluster_name: str = "test", **settings: Any) -> None:
-        self.settings = settings
+        self.settings = {"failure_detection": "heartbeats", **settings}
         self.rng = Random(seed)
         self.time = 0.0
         self.cluster_name = cluster_name
@@ -213,7 +213,7 @@ class Cluster:
 
     def get_view(self, observer: str) -> dict[str, tuple[int, str, dict[str, str]]]:
         state = self.engines[observer].state
-        views = [state.get_view(int(slot)) for slot in state.table.used_slots()]
+        views = map(state.table.get_view, state.table)
         return {view.endpoint: (view.generation, view.liveness.value, dict(view.metadata)) for view in views}
 
     def get_liveness(self, endpoint: str) -> set[str]:
@@ -245,6 +245,6 @@ def make_converged_cluster(size: int, **settings: Any) -> Cluster:
 
 def make_monitored_cluster(size: int, **settings: Any) -> Cluster:
     """Return a cluster that uses monitors, in which all members consider each other alive."""
-    cluster = make_converged_cluster(size, uses_monitors=True, **settings)
+    cluster = make_converged_cluster(size, failure_detection="monitors", **settings)
     assert {view[1] for view in cluster.get_view("10.0.0.0:7000").values()} == {"alive"}
     return cluster

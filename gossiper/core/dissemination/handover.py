@@ -105,7 +105,7 @@ class Handover:
 
     def _add(self, item: _Item, hops: int, settled_peers: set[str]) -> None:
         now = self._state.now.monotonic
-        resend_at = now + RESEND_SECONDS if len(self._state.live_slots()) else now
+        resend_at = now + RESEND_SECONDS if self._state.peers.live else now
         newcomers = [] if item is None else self._recipients.newcomers
         # A rumour is not pushed to a neighbor that is known to have it, which is as good as an acknowledgment.
         ack_count = len(settled_peers.intersection(self._recipients.neighbors))
@@ -177,7 +177,7 @@ class Handover:
         return max(((state.generation, state.states_version) for state in local_states), default=(0, 0))
 
     def _get_current_version(self) -> tuple[int, int]:
-        return self._state.sender.generation, int(self._state.table.states_version[self._state.local_slot])
+        return self._state.sender.generation, self._state.table.local.states_version
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
@@ -237,7 +237,7 @@ class Handover:
         state = self._state
         return Rumour(
             state.sender,
-            (state.table.build_state(state.local_slot, 0),) if None in items else (),
+            (state.table.local.build_state(),) if None in items else (),
             hops=min(self._items[item].hops for item in items),
             user_events=tuple(item for item in items if item is not None),
         )
@@ -250,7 +250,7 @@ class Handover:
         self._retry_at = self._state.now.monotonic + CLOSING_RETRY_SECONDS
         generation, version = self._get_current_version()
         table = self._state.table
-        acked_version = (generation, int(table.acked_local_version[table.in_use].max()))
+        acked_version = (generation, max(member.acked_local_version for member in table))
         if self._published_version is not None and acked_version < self._published_version:
             self._unacknowledged.add(None)
         if None in self._unacknowledged or (has_left and acked_version < (generation, version)):

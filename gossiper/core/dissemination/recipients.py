@@ -13,12 +13,10 @@ from collections.abc import Iterable, Mapping
 from random import Random
 from typing import Final
 
-import numpy as np
-
 from gossiper.core.events import EndpointDead, Event
+from gossiper.core.messages import Liveness
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
-from gossiper.core.table import LivenessCode
 
 #: The number of gossip intervals for which a node is a newcomer after its last shadow request.
 NEWCOMER_INTERVALS: Final = 5
@@ -78,20 +76,16 @@ class Recipients:
     def list_all(self) -> list[str]:
         """Return all peers that may be running."""
         table = self._state.table
-        is_running = table.in_use & (table.liveness != LivenessCode.DOWN)
-        is_running[self._state.local_slot] = False
-        known_peers = map(table.get_endpoint, np.flatnonzero(is_running).tolist())
-        reported_peers = (
-            peer
-            for peer in self._reported_peers
-            if (slot := table.find_slot(peer)) is not None and not table.generation[slot]
+        known_peers = (
+            peer.endpoint for peer in table if peer.liveness is not Liveness.DOWN and peer is not table.local
         )
+        reported_peers = (peer for peer in self._reported_peers if table.get(peer, 0) is not None)
         return list(dict.fromkeys((*known_peers, *reported_peers, *self.newcomers)))
 
     def rank(self) -> list[str]:
         """Return all peers that may be running in random order, but with the neighbors and other live peers first."""
         peers = self.list_all()
-        live_peers = set(map(self._state.table.get_endpoint, self._state.live_slots().tolist()))
+        live_peers = {peer.endpoint for peer in self._state.peers.live}
         ranked_peers = sorted(
             self._rng.sample(peers, len(peers)),
             key=lambda peer: (peer not in live_peers, not live_peers and not self._reported_peers.get(peer)),

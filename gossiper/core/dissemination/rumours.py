@@ -34,6 +34,7 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.member import Member
 from gossiper.core.messages import Conviction, EndpointState, Rumour, UserEvent, measure_state, take_states
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
@@ -129,7 +130,7 @@ class Rumours:
     def queue_changes(
         self,
         events: Iterable[Event],
-        verdicts: Iterable[str],
+        verdicts: Iterable[Member],
         *,
         source: str,
         received: Rumour | None,
@@ -141,7 +142,7 @@ class Rumours:
         """
         hops = 0 if received is None else received.hops
         base_versions = {} if received is None else {state.endpoint: state.from_version for state in received.states}
-        table, rumours = self._state.table, dict[str, _Rumour]()
+        rumours: dict[str, _Rumour] = {}
         observers: dict[str, tuple[str, ...]] = {}
         for event in events:
             if isinstance(event, EndpointDead):
@@ -153,16 +154,15 @@ class Rumours:
         if len(rumours) > RUMOURS_PER_MESSAGE_MAX and not hops:
             rumours.clear()
             verdicts = ()
-        for endpoint in verdicts:
-            if (slot := table.find_slot(endpoint)) is not None:
-                verdict = table.verdict.item(slot)
-                # A first admission includes the state, because the receiver may not know the endpoint yet.
-                rumour = _Rumour(table.states_version.item(slot) * (verdict > 1), is_urgent=True, is_join=verdict == 1)
-                # Votes and admissions of this node are news to the peer whose message led to them.
-                rumour.known_by = {source} if hops else set()
-                if observers.get(endpoint):
-                    rumour.conviction = Conviction(endpoint, table.generation.item(slot), verdict, observers[endpoint])
-                _add_rumour(rumours, endpoint, rumour)
+        for member in verdicts:
+            endpoint, verdict = member.endpoint, member.verdict
+            # A first admission includes the state, because the receiver may not know the endpoint yet.
+            rumour = _Rumour(member.states_version * (verdict > 1), is_urgent=True, is_join=verdict == 1)
+            # Votes and admissions of this node are news to the peer whose message led to them.
+            rumour.known_by = {source} if hops else set()
+            if observers.get(endpoint) and member.is_convicted:
+                rumour.conviction = Conviction(endpoint, member.generation, verdict, observers[endpoint])
+            _add_rumour(rumours, endpoint, rumour)
         for endpoint, rumour in rumours.items():
             # The member that a newcomer calls announces it. One that learns of it from an exchange leaves it at that.
             if not rumour.is_join or ((hops or endpoint == source) and not (skips_joins or self._health.is_overloaded)):
@@ -229,7 +229,7 @@ class Rumours:
             for update in list(islice(self._join_queue, QUEUED_RUMOURS_MAX - len(self._queue))):
                 _add_rumour(self._queue, update, self._join_queue.pop(update))
             intervals = min(JOIN_INTERVALS_PER_MEMBER * len(table), JOIN_INTERVALS_MAX) * self._health.multiplier
-            self._next_joins_at = now + intervals * table.interval_ms.item(self._state.local_slot) / 1000
+            self._next_joins_at = now + intervals * table.local.interval_seconds
         effects: list[Effect] = []
         is_urgent = any(rumour.is_urgent for rumour in self._queue.values())
         if self._push_budget.refill(now) < (-PUSHES_PER_SECOND_MAX if is_urgent else FANOUT):
@@ -258,9 +258,9 @@ class Rumours:
     def _push(self, rumours: dict[Update, _Rumour]) -> list[Effect]:
         table = self._state.table
         all_states = [
-            table.build_state(slot, min(rumour.from_version, table.states_version.item(slot)))
+            member.build_state(rumour.from_version)
             for update, rumour in rumours.items()
-            if isinstance(update, str) and (slot := table.find_slot(update)) is not None and table.generation[slot]
+            if isinstance(update, str) and (member := table.get(update)) is not None and member.generation
         ]
         # Small states go first, so that bulky metadata cannot displace a verdict. Digest exchanges deliver the rest.
         states: dict[Update, EndpointState] = {

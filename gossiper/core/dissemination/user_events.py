@@ -24,7 +24,6 @@ from gossiper.core.messages import Rumour, UserEvent
 from gossiper.core.state import ClusterState
 from gossiper.errors import PublishError
 from gossiper.limits import (
-    GENERATION_AHEAD_SECONDS_MAX,
     LAMPORT_TIMES_PER_SECOND_MAX,
     USER_EVENT_NAME_BYTES_MAX,
     USER_EVENT_PAYLOAD_BYTES_MAX,
@@ -75,7 +74,7 @@ class UserEvents:
     def _accept(self, event: UserEvent) -> bool:
         """Record a peer's event and return True, unless it is invalid or a duplicate."""
         state = self._state
-        generation_max = state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX
+        generation_max = state.table.generation_max
         if event.lamport_time > generation_max * LAMPORT_TIMES_PER_SECOND_MAX:
             state.rejected["invalid_lamport_time"] += 1
             return False

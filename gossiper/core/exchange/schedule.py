@@ -1,8 +1,8 @@
 """Decides when this node starts a digest exchange, and with which peers.
 
 * While views differ, it exchanges digests with one neighbor in every round.
-* While nothing differs, or while this process is overloaded, it does so in every fifth round. Members that detect
-  failures from the heartbeats in digests need every round, so nobody backs off while one of them is alive.
+* While nothing differs, or while this process is overloaded, it does so in every fifth round. Gossiped heartbeats
+  need every round.
 * A node that has just joined also polls the member through which it joined, one request at a time and with growing
   delays, until no more members appear. That replaces a flood for each of many members that start together. In the
   meantime it is otherwise idle. If that member is slow, it polls a neighbor instead, so that the load spreads.
@@ -19,6 +19,7 @@ from random import Random
 from typing import Final
 
 from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.messages import Liveness
 from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 
@@ -56,13 +57,21 @@ class ExchangeSchedule:
     """
 
     def __init__(
-        self, state: ClusterState, overlay: Overlay, health: LocalHealth, rng: Random, *, first_peer: str | None
+        self,
+        state: ClusterState,
+        overlay: Overlay,
+        health: LocalHealth,
+        rng: Random,
+        *,
+        first_peer: str | None,
+        needs_every_round: bool,
     ) -> None:
         self.due = math.inf
         self.seeds: tuple[str, ...] = ()
         self.silent_seeds: dict[str, None] = {}
         self.polled_peer = first_peer
         self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
+        self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
         self._next_peer: str | None = None
         self._poll_count = 0
         self._quiet_poll_count = 0
@@ -86,14 +95,15 @@ class ExchangeSchedule:
         may_hurry = not self._health.is_overloaded and self.polled_peer is None
         is_active = may_hurry and (self._active_rounds > 0 or not neighbors)
         self._active_rounds -= is_active and self._active_rounds > 0
-        is_due = is_active or not self._round % IDLE_ROUNDS or state.needs_gossiped_heartbeats()
+        is_due = is_active or not self._round % self._idle_rounds
         peers = [self._rng.choice(neighbors)] if is_due and neighbors else []
-        live_count, unreachable_slots = len(state.live_slots()), state.unreachable_slots()
-        contact_probability = CONTACTS_PER_UNREACHABLE * len(unreachable_slots) / (live_count + 1)
+        live_count = len(state.peers.live)
+        unreachable_peers = [peer for peer in state.peers.absent if peer.liveness is Liveness.DOWN and not peer.is_gone]
+        contact_probability = CONTACTS_PER_UNREACHABLE * len(unreachable_peers) / (live_count + 1)
         if contact_probability and (is_due or may_hurry) and self._rng.random() < contact_probability:
-            peers.append(state.table.get_endpoint(int(self._rng.choice(unreachable_slots.tolist()))))
+            peers.append(self._rng.choice(unreachable_peers).endpoint)
         if is_due:
-            peers += self._choose_seed(peers[:1], live_count, len(unreachable_slots))
+            peers += self._choose_seed(peers[:1], live_count, len(unreachable_peers))
             if (
                 self.silent_seeds
             ):  # A stalled member leads a cluster of its own, and chance would take minutes to find it.
@@ -143,7 +153,7 @@ class ExchangeSchedule:
             self._next_peer = next((peer for peer in self._overlay.neighbors if peer != self.polled_peer), None)
         intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(table)) * (1 + self._quiet_poll_count)
         intervals += deadline_fraction * POLL_DEADLINE_FACTOR * 2  # about as long as the reply took
-        seconds = min(intervals, IDLE_ROUNDS) * int(table.interval_ms[self._state.local_slot]) / 1000
+        seconds = min(intervals, IDLE_ROUNDS) * table.local.interval_seconds
         self.due = self._state.now.monotonic + seconds * self._rng.uniform(0.5, 1.5)
 
     def record_poll_failure(self, *, is_late: bool) -> None:

@@ -46,10 +46,9 @@ from gossiper.core.events import LocalStopped
 from gossiper.core.messages import EndpointState
 from gossiper.core.roles import ROLE_KEY, ROLE_SYNTAX, is_valid_role
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, tick_of, version_of
+from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, next_tick, tick_of, version_of
 from gossiper.errors import LifecycleError, PublishError
 from gossiper.limits import (
-    GENERATION_AHEAD_SECONDS_MAX,
     KEY_BYTES_MAX,
     MANAGED_STATES_BYTES_MAX,
     METADATA_BYTES_MAX,
@@ -67,7 +66,7 @@ GENERATION_CHANGE_SECONDS_MIN: Final = float(GENERATION_STEP)
 
 
 class LocalEndpoint:
-    """Manages this node's generation and published values. It is the only writer of the local slot."""
+    """Manages this node's generation and published values. It is the only writer of the local values."""
 
     def __init__(self, state: ClusterState, interval_ms: int) -> None:
         self.interval_ms = interval_ms
@@ -87,30 +86,26 @@ class LocalEndpoint:
     @property
     def generation(self) -> int:
         """The current generation of this node."""
-        return int(self._state.table.generation[self._state.local_slot])
+        return self._state.table.local.generation
 
     @property
     def heartbeat(self) -> int:
         """The latest heartbeat of this node."""
-        return int(self._state.table.heartbeat[self._state.local_slot])
-
-    def heartbeat_age_ms(self) -> int:
-        """Return the number of milliseconds since the latest heartbeat became due."""
-        return max(0, round((self._state.now.monotonic - self._started_at) * 1000) - self.heartbeat * self.interval_ms)
+        return self._state.table.local.heartbeat
 
     @property
     def states_version(self) -> int:
         """The latest version that this node has published."""
-        return int(self._state.table.states_version[self._state.local_slot])
+        return self._state.table.local.states_version
 
     @property
     def status(self) -> str:
         """The current status of this node."""
-        return self._state.get_view(self._state.local_slot).status
+        return self._state.table.local.status
 
     def values(self) -> dict[str, str | None]:
         """Return the published values, excluding deleted and expired ones."""
-        view = self._state.get_view(self._state.local_slot)
+        view = self._state.table.get_view(self._state.table.local)
         return dict(view.metadata)
 
     # -- generations -------------------------------------------------------------------------------------------------
@@ -127,14 +122,14 @@ class LocalEndpoint:
             PublishError: If a key or value is invalid.
         """
         check_values(values, {}, managed=True)
-        self._state.start_generation(generation, self.interval_ms)
+        self._state.start_generation(generation)
         # The generation is a Unix timestamp. Count ticks from that second, so that peers can predict them.
         self._started_at = self._state.now.monotonic - min(1.0, max(0.0, self._state.now.wall - generation))
         self._state.publish(values, version_of(1, 0), expiries_ms)
 
     def resume(self, generation: int, changes: Mapping[str, str | None]) -> None:
         """Start an already persisted generation, and republish the current values with ``changes`` applied."""
-        states = self._state.get_view(self._state.local_slot)._versioned  # noqa: SLF001 - internal to the library
+        states = self._state.table.get_view(self._state.table.local)._versioned  # noqa: SLF001 - internal to the library
         expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
         self.start(generation, {**self.values(), **changes}, expiries_ms)
 
@@ -188,9 +183,9 @@ class LocalEndpoint:
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
         if self.stopped:
             return []
-        if state.host_id_winner is not None:
+        if state.hosts.winner is not None:
             return self._stop(
-                f"{state.host_id_winner} has the same host id as this node and a higher generation, so this node must "
+                f"{state.hosts.winner} has the same host id as this node and a higher generation, so this node must "
                 "stop. If a data directory was copied, give each node its own data directory"
             )
         effects: list[Effect] = []
@@ -208,7 +203,7 @@ class LocalEndpoint:
 
     def _handle_claim(self, claim: EndpointState) -> list[Effect]:
         """Handle a peer's claim about this endpoint in the current generation or a later one."""
-        local_host_id = self._state.get_view(self._state.local_slot).host_id or ""
+        local_host_id = self._state.table.local.host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
         if host_id not in {None, local_host_id} and self._probed_generation != self.generation:
             # Two nodes advertise the same address, and peers do not reach this one there.
@@ -229,7 +224,7 @@ class LocalEndpoint:
         """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
         if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
             return []
-        if seen_generation > self._state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
+        if seen_generation > self._state.table.generation_max:
             return [Count("gossiper_refused_entries_total", "invalid_generation")]
         return self._request_new_generation(
             seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
@@ -241,17 +236,18 @@ class LocalEndpoint:
 
     # -- publishing --------------------------------------------------------------------------------------------------
 
-    def advance_heartbeat(self) -> None:
-        """Advance the heartbeat immediately, for example to refute a suspicion."""
-        self._state.tick(self._state.now.monotonic - self._started_at)
+    def _advance_heartbeat(self, elapsed_seconds: float = 0.0) -> None:
+        """Advance the heartbeat by at least one, and to where it should be ``elapsed_seconds`` into the generation."""
+        table = self._state.table
+        table.set_heartbeat(table.local, next_tick(self.heartbeat, elapsed_seconds, self.interval_ms / 1000))
 
     def tick(self) -> list[Published]:
         """Advance the heartbeat, publish pending values, delete expired values and purge old tombstones."""
-        self.advance_heartbeat()
+        self._advance_heartbeat(self._state.now.monotonic - self._started_at)
         if self._has_stopped():
             return []
         published_effects = self._publish_pending()
-        if not self._state.table.has_hidden_values[self._state.local_slot]:
+        if not any(value.deleted or value.expires_at_ms for value in self._state.table.local.values.values()):
             return published_effects  # Nothing is deleted or expiring.
         expired_keys = self._find_expired_keys()
         version = self.next_version()
@@ -292,7 +288,7 @@ class LocalEndpoint:
         if not can_transition(self.status, new_status):
             raise LifecycleError(f"cannot change status from {self.status or '(none)'} to {new_status}")
         if self._pending_requests and self.next_version() is None:
-            self._state.tick(0.0)
+            self._advance_heartbeat()
         published_effects = self._publish_pending()
         self.publish_managed({ApplicationState.STATUS: value, **extra_values})
         return published_effects
@@ -308,7 +304,7 @@ class LocalEndpoint:
         check_values(values, self._collect_counted_values(), managed=True)
         version = self.next_version()
         if version is None:
-            self._state.tick(0.0)
+            self._advance_heartbeat()
             version = version_of(self.heartbeat, 0)
         self._state.publish(values, version, {})
 
@@ -334,7 +330,7 @@ class LocalEndpoint:
 
     def _find_expired_keys(self) -> list[str]:
         """Return the keys whose latest value, published or pending, has expired but has not been deleted yet."""
-        states = self._state.table.states[self._state.local_slot]
+        states = self._state.table.local.values
         expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
         for request in self._pending_requests:
             expiries_ms.update(dict.fromkeys(request.values, request.expires_at_ms))
@@ -342,14 +338,14 @@ class LocalEndpoint:
 
     def _collect_counted_values(self) -> dict[str, str | None]:
         """Return all values that count toward the limits, including pending ones. None marks a deleted key."""
-        states = self._state.table.states[self._state.local_slot]
+        states = self._state.table.local.values
         existing_values: dict[str, str | None] = {key: None if v.deleted else v.value for key, v in states.items()}
         for pending_request in self._pending_requests:
             existing_values.update(pending_request.values)
         return existing_values
 
     def _has_stopped(self) -> bool:
-        return bool(self._state.table.is_stopped[self._state.local_slot])
+        return self._state.table.local.is_stopped
 
     def _check_not_final(self) -> None:
         if self._has_stopped():

@@ -11,22 +11,19 @@ import zlib
 from typing import Final, NamedTuple
 
 from gossiper.core.application_states import (
-    GONE_STATUSES,
     JOINED_STATUSES,
     ApplicationState,
     format_left_status,
     format_removed_status,
 )
-from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.messages import EndpointState, VersionedValue
+from gossiper.core.liveness.peers import RUNNING_INTERVALS
+from gossiper.core.member import Member
+from gossiper.core.messages import EndpointState, Liveness, VersionedValue
 from gossiper.core.state import ClusterState
-from gossiper.core.table import NEVER, LivenessCode
 from gossiper.core.versions import COUNTER_BITS, REMOVAL_STEP
 from gossiper.errors import LifecycleError
-from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, INTERVAL_MS_MIN
+from gossiper.limits import INTERVAL_MS_MIN
 
-#: The number of intervals without a new heartbeat after which an endpoint counts as stalled.
-STALL_INTERVALS: Final = 10
 #: The heartbeat of a removal generation. Two operators who remove a node concurrently create the same generation. Its
 #: version is derived from the content, so that all nodes converge on the same one of the two. This tick leaves room for
 #: a million versions.
@@ -49,18 +46,16 @@ class _Target(NamedTuple):
     """The member's REPLACES value, or an empty string. The nodes that it lists must stay replaced."""
 
 
-def _describe_target(state: ClusterState, slot: int) -> _Target:
-    """Return the member in ``slot``, which may have been dead since before a full cluster restart."""
-    endpoint = state.table.get_endpoint(slot)
-    saved_peer = state.saved_peers.get(endpoint)
+def _describe_target(state: ClusterState, member: Member) -> _Target:
+    """Return what a removal records about a member, which may have been dead since before a full cluster restart."""
+    saved_peer = state.saved_peers.get(member.endpoint)
     if saved_peer is not None:
-        return _Target(saved_peer.host_id, endpoint, saved_peer.generation, "")
-    if not state.table.generation[slot]:
+        return _Target(saved_peer.host_id, member.endpoint, saved_peer.generation, "")
+    if not member.generation:
         # Its generations are unknown, but the current time is higher than that of any earlier start.
-        return _Target("", endpoint, int(state.now.wall) - REMOVAL_STEP, "")
-    view = state.get_view(slot)
-    replaces = view.get(ApplicationState.REPLACES) if view.status in JOINED_STATUSES else None
-    return _Target(view.host_id or "", endpoint, view.generation, replaces or "")
+        return _Target("", member.endpoint, int(state.now.wall) - REMOVAL_STEP, "")
+    replaces = member.get(ApplicationState.REPLACES) if member.status in JOINED_STATUSES else None
+    return _Target(member.host_id or "", member.endpoint, member.generation, replaces or "")
 
 
 def build_removal(state: ClusterState, host_id: str) -> EndpointState:
@@ -69,93 +64,66 @@ def build_removal(state: ClusterState, host_id: str) -> EndpointState:
     Raises:
         LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
     """
-    status = format_removed_status(host_id, state.now.wall)
-    saved_peer = state.saved_peers.find_by_host_id(host_id)
-    endpoint = state.find_endpoint(host_id) or (None if saved_peer is None else saved_peer.endpoint)
-    slot = None if endpoint is None else state.table.find_slot(endpoint)
-    if slot is None:
+    member = state.hosts.find(host_id)
+    if member is None:
         raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
-    target = _describe_target(state, slot)
-    if not state.table.generation[slot]:
-        _check_startup_grace(state, slot)
-        return _build_next_generation(state, target, status)
-    _check_removable(state, slot)
-    if state.table.liveness[slot] != LivenessCode.DOWN:
+    _check_removable(state, member)
+    _check_startup_grace(state, member)
+    if member.liveness is not Liveness.DOWN:
         raise LifecycleError(
-            f"cannot remove {endpoint}: it is {state.get_view(slot).liveness.value}, not down; "
+            f"cannot remove {member.endpoint}: it is {member.liveness.value}, not down; "
             "run 'nodetool decommission' on it, or stop it first"
         )
-    table = state.table
-    stall_seconds = STALL_INTERVALS * int(table.interval_ms[slot]) / 1000
-    is_convicted = table.convicted_at[slot] > NEVER and not table.is_stopped[slot]
-    running_after = max(table.convicted_at[slot] + table.interval_ms[slot] / 1000, state.now.monotonic - stall_seconds)
-    if is_convicted and max(table.generated_at[slot], table.replied_at[slot]) > running_after:
+    if state.peers.is_running(member):
         raise LifecycleError(
-            f"cannot remove {endpoint}: it is down, but still running and sending heartbeats; "
+            f"cannot remove {member.endpoint}: it is down, but still running and sending heartbeats; "
             "ask 'nodetool why' about it, or stop it first"
         )
-    return _build_next_generation(state, target, status)
+    status = format_removed_status(host_id, state.now.wall)
+    return _build_next_generation(state, _describe_target(state, member), status)
 
 
-def build_assassination(state: ClusterState, endpoint: str, *, health: LocalHealth, force: bool) -> EndpointState:
+def build_assassination(state: ClusterState, endpoint: str, *, force: bool) -> EndpointState:
     """Return a new generation that marks the node at ``endpoint`` as having left.
-
-    Local pauses recorded in ``health`` do not count toward the endpoint's silence.
 
     Raises:
         LifecycleError: If the endpoint is unknown, is the local node, has already left or been removed, or may still be
-            sending heartbeats and ``force`` is not set.
+            running and ``force`` is not set.
     """
-    now, status = state.now, format_left_status(state.now.wall)
-    slot = state.table.find_slot(endpoint)
+    member = state.table.get(endpoint)
     # Otherwise a mistyped address is reported as removed, while the intended member stays.
-    if slot is None:
+    if member is None:
         raise LifecycleError(
             f"cannot assassinate {endpoint}: it is unknown to gossip on this node; check the address with "
             "'nodetool status', and use 'nodetool removenode' if it is listed there"
         )
-    target = _describe_target(state, slot)
-    if not state.table.generation[slot]:
-        if not force:
-            _check_startup_grace(state, slot)
-        return _build_next_generation(state, target, status)
-    _check_removable(state, slot)
-    received_at = float(state.table.received_at[slot])
-    silence_seconds = now.monotonic - received_at
-    paused_seconds = silence_seconds - health.measure_seconds(received_at, now.monotonic)
-    interval_ms = max(int(state.table.interval_ms[slot]), int(state.table.interval_ms[state.local_slot]))
-    # Heartbeats spread slowly in an idle cluster, so a long silence proves nothing while its monitors reach it.
-    is_admitted = state.uses_monitors and state.table.liveness[slot] == LivenessCode.ALIVE
-    if (is_admitted or silence_seconds - paused_seconds < STALL_INTERVALS * interval_ms / 1000) and not force:
-        if paused_seconds > 1:
+    _check_removable(state, member)
+    if not force:
+        _check_startup_grace(state, member)
+        if state.peers.is_running(member):
             raise LifecycleError(
-                f"cannot assassinate {endpoint}: it may be alive, because this node was paused for "
-                f"{paused_seconds:.0f} s since its last heartbeat; try again shortly, or use --force"
+                f"cannot assassinate {endpoint}: it may be alive, because it is not down yet or still sends "
+                "heartbeats; stop it and try again, or use --force"
             )
-        raise LifecycleError(
-            f"cannot assassinate {endpoint}: it is alive and sent a heartbeat {silence_seconds:.1f} s ago; "
-            "stop it first, or use --force"
-        )
-    return _build_next_generation(state, target, status)
+    return _build_next_generation(state, _describe_target(state, member), format_left_status(state.now.wall))
 
 
-def _check_removable(state: ClusterState, slot: int) -> None:
-    if slot == state.local_slot:
+def _check_removable(state: ClusterState, member: Member) -> None:
+    if member is state.table.local:
         raise LifecycleError(
             "a node cannot remove itself; run 'nodetool decommission' on it, or stop it and remove it from another node"
         )
-    view = state.get_view(slot)
-    if view.status in GONE_STATUSES:
-        raise LifecycleError(f"{view.endpoint} is already gone from the cluster (status {view.status})")
+    if member.is_gone:
+        raise LifecycleError(f"{member.endpoint} is already gone from the cluster (status {member.status})")
 
 
-def _check_startup_grace(state: ClusterState, slot: int) -> None:
+def _check_startup_grace(state: ClusterState, member: Member) -> None:
     """Raise ``LifecycleError`` if this node started too recently to tell whether a saved peer is alive."""
-    elapsed_seconds = state.now.monotonic - float(state.table.known_since[slot])
-    grace_seconds = STALL_INTERVALS * int(state.table.interval_ms[state.local_slot]) / 1000
-    if elapsed_seconds < grace_seconds:
+    elapsed_seconds = state.now.monotonic - member.known_since
+    grace_seconds = RUNNING_INTERVALS * state.table.local.interval_seconds
+    if not member.generation and elapsed_seconds < grace_seconds:
         raise LifecycleError(
-            f"{state.table.get_endpoint(slot)} is only known from disk and may still be alive, because this node "
+            f"{member.endpoint} is only known from disk and may still be alive, because this node "
             f"started just {elapsed_seconds:.1f} s ago; try again in {grace_seconds - elapsed_seconds:.1f} s"
         )
 
@@ -163,7 +131,7 @@ def _check_startup_grace(state: ClusterState, slot: int) -> None:
 def _build_next_generation(state: ClusterState, target: _Target, status: str) -> EndpointState:
     """Build the state that records a removal, in the generation after the target's last known one."""
     endpoint, generation = target.endpoint, target.generation + REMOVAL_STEP
-    if generation > state.latest_wall_seconds + GENERATION_AHEAD_SECONDS_MAX:
+    if generation > state.table.generation_max:
         raise LifecycleError(
             f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
         )
@@ -172,7 +140,7 @@ def _build_next_generation(state: ClusterState, target: _Target, status: str) ->
         values[ApplicationState.HOST_ID] = target.host_id
     if target.replaces:
         values[ApplicationState.REPLACES] = target.replaces
-    values[ApplicationState.REMOVED_BY] = state.get_host_id(state.local_slot) or ""
+    values[ApplicationState.REMOVED_BY] = state.table.local.host_id or ""
     content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
     # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.
     version = 1 + zlib.crc32(content.encode()) % (REMOVAL_TICK << COUNTER_BITS)

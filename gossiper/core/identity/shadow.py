@@ -27,17 +27,18 @@ from gossiper.core.application_states import (
     parse_status,
 )
 from gossiper.core.messages import (
+    ALL_BUCKETS,
     PROTOCOL_VERSION,
-    SHADOW_GENERATION,
-    DigestColumns,
+    STARTUP_GENERATION,
     EndpointState,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestSyn,
     Sender,
 )
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.roles import merge_job_runs
-from gossiper.core.state import merge_delta
+from gossiper.core.state import merge_values
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, JoinError, TransportError
 from gossiper.limits import ENDPOINTS_MAX, GENERATION_AHEAD_SECONDS_MAX
@@ -83,6 +84,7 @@ class ShadowConfig:
     rejoin: bool = False
     """Whether this node may rejoin after it has left or was removed."""
     timeout_seconds: float = 30.0
+    failure_detection: str = "monitors"
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,13 +221,11 @@ class ShadowRound:
         self._round_count += 1
         self._sent_to = frozenset(self.targets)
         # Send digests of what is already known, so that the ACK carries only the rest and newer heartbeats.
-        digests = DigestColumns.from_tuples(
-            [
-                (endpoint, peer.state.generation, peer.state.heartbeat, peer.state.states_version)
-                for endpoint, peer in sorted({**self._saved_peers, **self._peers}.items())
-            ]
+        digests = tuple(
+            GossipDigest(endpoint, peer.state.generation, peer.state.states_version, 0, peer.state.heartbeat)
+            for endpoint, peer in sorted({**self._saved_peers, **self._peers}.items())
         )
-        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), digests)
+        syn = GossipDigestSyn(_build_sender(config), round(now.wall * 1000), 0, ALL_BUCKETS, digests)
         return [
             # Any node at a seed address is acceptable, so those SYNs name no receiver.
             (peer, replace(syn, receiver="" if peer in config.seeds else config.known_peers.get(peer, "")))
@@ -239,7 +239,7 @@ class ShadowRound:
             return
         if ack.as_of_ms:
             self._clock_offsets[ack.sender.endpoint] = now.wall - ack.as_of_ms / 1000
-        if ack.sender.generation == SHADOW_GENERATION:
+        if ack.sender.generation == STARTUP_GENERATION:
             self._has_seed_alias |= ack.sender.endpoint != peer
             self._record_starting_peer(peer, ack.sender.endpoint)
             return
@@ -256,11 +256,6 @@ class ShadowRound:
             self._progressed_at = now.monotonic
             if self.source is None and not self._complete_ack_count:
                 self.source, self._is_source_due = peer, True
-        for index, endpoint in enumerate(ack.heartbeats.endpoints):
-            known_node = self._peers.get(endpoint)
-            if known_node is not None and known_node.state.generation == int(ack.heartbeats.generations[index]):
-                known_node.record_heartbeat(int(ack.heartbeats.heartbeats[index]), now)
-                known_node.record_verdict(int(ack.heartbeats.verdicts[index]), now)
 
     def _list_versions(self, states: Iterable[EndpointState]) -> list[tuple[int, int]]:
         """Return the known generation and version of each endpoint in ``states``, omitting unknown endpoints."""
@@ -277,8 +272,8 @@ class ShadowRound:
         """Record an incoming request. A request from a member proves that no other node holds the local address."""
         if sender.cluster_name != self.config.cluster_name or sender.endpoint == self.config.endpoint:
             return
-        self._is_reachable |= sender.generation != SHADOW_GENERATION
-        if sender.generation == SHADOW_GENERATION and sender.endpoint in self.config.seeds:
+        self._is_reachable |= sender.generation != STARTUP_GENERATION
+        if sender.generation == STARTUP_GENERATION and sender.endpoint in self.config.seeds:
             self._record_starting_peer(sender.endpoint, sender.endpoint)
 
     @property
@@ -314,7 +309,8 @@ class ShadowRound:
             return
         if known_node is not None and state.generation == known_node.state.generation:
             known_node.record_heartbeat(state.heartbeat, now)
-            full_state = merge_delta(dict(known_node.state.values), known_node.state.states_version, state)
+            values, version = merge_values(dict(known_node.state.values), known_node.state.states_version, state)
+            full_state = replace(state, from_version=0, states_version=version, values=tuple(values.items()))
             state = replace(
                 full_state, heartbeat=max(state.heartbeat, known_node.state.heartbeat)
             )  # ACKs may arrive late.
@@ -694,12 +690,17 @@ def _format_peers(peers: Iterable[str]) -> str:
 
 
 def _build_sender(config: ShadowConfig) -> Sender:
-    return Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, SHADOW_GENERATION)
+    return Sender(
+        config.cluster_name,
+        PROTOCOL_VERSION,
+        config.endpoint,
+        STARTUP_GENERATION,
+        failure_detection=config.failure_detection,
+    )
 
 
 def build_shadow_ack(config: ShadowConfig, syn: GossipDigestSyn, now: Now) -> GossipDigestAck | None:
     """Return an empty ACK if the SYN is from another starting node of this cluster, or None to send no reply."""
-    if syn.sender.generation != SHADOW_GENERATION or syn.sender.cluster_name != config.cluster_name:
+    if syn.sender.generation != STARTUP_GENERATION or syn.sender.cluster_name != config.cluster_name:
         return None
-    empty_digests = DigestColumns.empty()
-    return GossipDigestAck(_build_sender(config), round(now.wall * 1000), empty_digests, empty_digests, ())
+    return GossipDigestAck(_build_sender(config), round(now.wall * 1000))

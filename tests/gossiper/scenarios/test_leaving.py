@@ -101,7 +101,7 @@ async def test_invalid_removals_are_rejected(cluster: Members) -> None:
     with pytest.raises(ValueError, match="host:port"):
         a.assassinate("nonsense")
     cluster.clocks[a.endpoint].stall(60)
-    with pytest.raises(LifecycleError, match="paused"):
+    with pytest.raises(LifecycleError, match="alive"):
         a.assassinate(b.endpoint)
     await cluster.assert_stays_converged(10)
     await cluster.crash(c)

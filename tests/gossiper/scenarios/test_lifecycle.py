@@ -238,7 +238,10 @@ async def test_generation_write_is_retried_when_no_thread_can_start(
             state = EndpointState(LOCAL_ENDPOINT, seen_generation, 1000, 1, 0, 0, ())
             assert transport.handler is not None
             transport.handler(
-                GossipDigestAck2(Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", seen_generation), (state,))
+                GossipDigestAck2(
+                    Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", seen_generation, failure_detection="heartbeats"),
+                    (state,),
+                )
             )
             await asyncio.sleep(1)
             assert member.generation < seen_generation
@@ -305,7 +308,11 @@ class SilentTransport:
             for number in range(first, first + count)
         )
         assert self.handler is not None
-        self.handler(GossipDigestAck2(Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", generation), states))
+        self.handler(
+            GossipDigestAck2(
+                Sender("test", PROTOCOL_VERSION, "10.0.0.2:7000", generation, failure_detection="heartbeats"), states
+            )
+        )
 
 
 def create_silent_member(**settings: float) -> tuple[SilentTransport, AsyncGossiper]:

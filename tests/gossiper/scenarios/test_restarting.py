@@ -185,9 +185,9 @@ async def test_member_recovers_when_peers_hold_too_high_heartbeat(cluster: Membe
     receiver, sender_node, _, target, _ = cluster.nodes
     generation = target.generation
     state = sender_node._runner.engine.state
-    slot = state.table.find_slot(target.endpoint)
-    assert slot is not None
-    true_state = state.table.build_state(slot, int(state.table.states_version[slot]))
+    member = state.table.get(target.endpoint)
+    assert member is not None
+    true_state = member.build_state(member.states_version)
     heartbeat = true_state.heartbeat + 80_000
     corrupt_state = replace(true_state, heartbeat=heartbeat, states_version=heartbeat * 16)
     await sender_node._runner.transport.send(receiver.endpoint, GossipDigestAck2(state.sender, (corrupt_state,)), 1.0)

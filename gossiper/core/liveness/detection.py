@@ -1,0 +1,101 @@
+"""The interface between the engine and a method of failure detection, of which a cluster uses one.
+
+``liveness.monitors`` and ``liveness.heartbeats`` implement it. Both turn what they observe into triggers for
+``liveness.peers``. Each overrides only the methods for the events that it uses.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from typing import ClassVar, NamedTuple
+
+from gossiper.core.effects import Effect, EngineEvent
+from gossiper.core.failure_detector import PhiAccrualFailureDetector
+from gossiper.core.member import Member
+from gossiper.core.messages import Buckets, EchoReply, HeartbeatColumn
+
+
+class Silence(NamedTuple):
+    """The silence of a member, and the detector that rates it."""
+
+    seconds: float
+    detector: PhiAccrualFailureDetector
+    has_arrivals: bool
+    """Whether the detector has the member's own intervals. Otherwise it assumes regular ones."""
+
+
+class Ballot(NamedTuple):
+    """The state of the vote on a live member."""
+
+    monitors: tuple[str, ...] = ()
+    required_votes: int = 0
+    voters: tuple[str, ...] = ()
+
+
+class FailureDetection(ABC):
+    """A method of failure detection. The engine calls ``step`` at the monotonic time ``due``."""
+
+    name: ClassVar[str]
+    """The value of the setting ``failure_detection``."""
+    needs_every_round: ClassVar[bool] = False
+    """Whether digests must be exchanged in every round, even while nothing differs."""
+
+    base_timeout_seconds: float
+    """The silence after which a member with regular heartbeats is suspected."""
+
+    @abstractmethod
+    def start_round(self) -> list[Effect]:
+        """Check the members, and return the effects that are due once per round."""
+
+    @abstractmethod
+    def measure_silences(self, now: float) -> dict[Member, Silence]:
+        """Return the silence at the monotonic time ``now`` of each member that this node observes itself."""
+
+    @abstractmethod
+    def handle_probe_reply(self, member: Member, reply: EchoReply) -> list[Effect]:
+        """Record that a member has replied to a probe in its current generation, which has not stopped."""
+
+    @property
+    def due(self) -> float:
+        """The monotonic time at which ``step`` must be called."""
+        return math.inf
+
+    def step(self) -> list[Effect]:
+        """Return the effects that are due at ``due``."""
+        return []
+
+    def handle(self, event: EngineEvent) -> list[Effect]:  # noqa: ARG002 - a default
+        """Observe an event that the engine has accepted and applied, and return the effects that follow from it."""
+        return []
+
+    def handle_changes(self, verdicts: list[Member]) -> list[Effect]:  # noqa: ARG002 - a default
+        """Adapt to changes of the view. ``verdicts`` are the members whose verdicts were set."""
+        return []
+
+    def stop(self) -> list[Effect]:
+        """Return the effects that end all observation, because gossip stops."""
+        return []
+
+    def resume(self) -> None:  # noqa: B027 - a default
+        """Observe again after ``stop``. The members were not silent, although nothing has arrived."""
+
+    def pack_heartbeats(self, listed: Buckets, as_of_ms: int) -> HeartbeatColumn | None:  # noqa: ARG002 - a default
+        """Return the heartbeats of the members outside the ``listed`` buckets, if an exchange must carry them."""
+        return None
+
+    def unpack_heartbeats(self, column: HeartbeatColumn, listed: Buckets, as_of_ms: int, source: str) -> None:  # noqa: B027
+        """Apply what ``pack_heartbeats`` has returned on the peer ``source``."""
+
+    def get_multiplier(self, member: Member | None) -> float:  # noqa: ARG002 - a default
+        """Return the factor that extends the timeouts for a member, because this node or that member is slow."""
+        return 1.0
+
+    def get_ballot(self, member: Member) -> Ballot:  # noqa: ARG002 - a default
+        """Return the monitors of a live member and their votes."""
+        return Ballot()
+
+    @property
+    def grace_seconds(self) -> float:
+        """The seconds left after a local pause in which silence is ignored."""
+        return 0.0

@@ -1,0 +1,137 @@
+"""Failure detection as in Cassandra: every node gossips all heartbeats, and judges every other node by phi.
+
+There are no verdicts. Each node probes each new generation itself, and marks a member down on its own evidence.
+
+A SYN and its ACK carry the heartbeats as one column, in the order of the members. Each entry is the distance from the
+heartbeat that the wall clock predicts, which takes one byte if the clocks are right and a few more if they are not. A
+checksum of the endpoints and generations guards the order. Members that are listed as digests are not in the column, so
+a difference between two views does not keep the other heartbeats from spreading.
+
+Source: Cassandra's ``Gossiper.doStatusCheck`` and ``FailureDetector``.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from operator import attrgetter
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from gossiper.core.effects import Effect
+from gossiper.core.failure_detector import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.liveness.detection import FailureDetection, Silence
+from gossiper.core.liveness.peers import Trigger
+from gossiper.core.liveness.probes import Probes
+from gossiper.core.member import Member
+from gossiper.core.messages import Buckets, EchoReply, HeartbeatColumn
+from gossiper.core.state import ClusterState
+
+#: The number of neighbors. With fewer, heartbeats spread more slowly.
+HEARTBEAT_PARTNERS: Final = 32
+#: A longer gap between rounds means that this process was paused. Heartbeats that arrived meanwhile are still unread,
+#: so it marks nobody down for this long afterward. This is Cassandra's ``max_local_pause``.
+LOCAL_PAUSE_SECONDS: Final = 5.0
+#: The cap on that time. A pause must be noticed before it can make phi exceed the threshold.
+LOCAL_PAUSE_INTERVALS_MAX: Final = 10
+
+_MODEL: Final = ExponentialModel()
+
+
+class GossipedHeartbeats(FailureDetection):
+    """Marks a member down when the heartbeats that gossip delivers have stopped for too long."""
+
+    name = "heartbeats"
+    needs_every_round = True
+
+    def __init__(self, state: ClusterState, probes: Probes, *, phi_threshold: float) -> None:
+        self._state, self._probes, self._phi_threshold = state, probes, phi_threshold
+        self._interval_seconds = state.table.local.interval_seconds
+        self._detectors: dict[Member, PhiAccrualFailureDetector] = {}
+        self._pause_seconds = min(LOCAL_PAUSE_SECONDS, LOCAL_PAUSE_INTERVALS_MAX * self._interval_seconds)
+        self._round_at = state.now.monotonic
+        self._grace_until = -math.inf
+        self.base_timeout_seconds = self._create_detector().timeout_seconds
+        state.on_heartbeat = self._record_arrival
+
+    def _create_detector(self) -> PhiAccrualFailureDetector:
+        seconds = 2 * self._interval_seconds
+        window = ArrivalWindow(first_interval_seconds=seconds, interval_seconds_max=seconds)
+        return PhiAccrualFailureDetector(self._phi_threshold, _MODEL, window)
+
+    def _record_arrival(self, member: Member) -> None:
+        if member not in self._detectors:
+            self._detectors[member] = self._create_detector()
+        self._detectors[member].window.report(member.heartbeat_at)
+        self._probes.request(member)
+
+    def start_round(self) -> list[Effect]:
+        """Mark the members down whose phi exceeds the threshold, unless this process has just been paused."""
+        table, now = self._state.table, self._state.now.monotonic
+        if now - self._round_at > max(self._pause_seconds, 2 * self._interval_seconds):
+            self.resume()
+        self._round_at = now
+        for member, detector in list(self._detectors.items()):
+            if table.get(member.endpoint) is not member:
+                del self._detectors[member]
+            elif now >= self._grace_until and _measure_silence(member, now) > detector.timeout_seconds:
+                self._state.peers.apply(member, Trigger.TIMEOUT)
+        return []
+
+    def handle_probe_reply(self, member: Member, reply: EchoReply) -> list[Effect]:
+        """Mark the member alive."""
+        self._state.apply_heartbeat(member, reply.heartbeat, member.endpoint)
+        self._state.peers.record_probe_reply(member, reply.health_score)
+        return []
+
+    def resume(self) -> None:
+        """Ignore all silence for a while."""
+        self._round_at = self._state.now.monotonic
+        self._grace_until = self._round_at + self._pause_seconds
+
+    @property
+    def grace_seconds(self) -> float:
+        """The seconds left after a local pause in which silence is ignored."""
+        return max(0.0, self._grace_until - self._state.now.monotonic)
+
+    def measure_silences(self, now: float) -> dict[Member, Silence]:
+        """Return the silence of every peer from which a heartbeat has arrived."""
+        return {
+            member: Silence(_measure_silence(member, now), detector, has_arrivals=True)
+            for member, detector in self._detectors.items()
+        }
+
+    # -- the column --------------------------------------------------------------------------------------------------
+
+    def pack_heartbeats(self, listed: Buckets, as_of_ms: int) -> HeartbeatColumn:
+        """Return the heartbeats of the members outside the ``listed`` buckets."""
+        members, checksum = self._list_unlisted(listed)
+        return HeartbeatColumn(checksum, [_predict(member, as_of_ms) - member.heartbeat for member in members])
+
+    def unpack_heartbeats(self, column: HeartbeatColumn, listed: Buckets, as_of_ms: int, source: str) -> None:
+        """Apply the newer heartbeats in ``column``, unless the peer lists other members than this node."""
+        members, checksum = self._list_unlisted(listed)
+        if (checksum, len(members)) != (column.roster_checksum, len(column.lags)):
+            return
+        for member, lag in zip(members, column.lags, strict=True):
+            heartbeat = _predict(member, as_of_ms) - lag
+            if heartbeat > member.heartbeat:
+                self._state.apply_heartbeat(member, heartbeat, source)
+
+    def _list_unlisted(self, listed: Buckets) -> tuple[list[Member], int]:
+        """Return the members outside ``listed`` that send heartbeats, in the order of the column, and its checksum."""
+        members = [member for member in self._state.table.list_gossiped(listed.invert()) if not member.is_stopped]
+        members.sort(key=attrgetter("endpoint"))
+        names = " ".join([member.endpoint for member in members]).encode()
+        generations = struct.pack(f"<{len(members)}Q", *[member.generation for member in members])
+        return members, xxh3_64_intdigest(names + generations)
+
+
+def _predict(member: Member, as_of_ms: int) -> int:
+    """Return the heartbeat that a member should have at the Unix time ``as_of_ms``."""
+    return (as_of_ms - 1000 * member.generation) // member.interval_ms
+
+
+def _measure_silence(member: Member, now: float) -> float:
+    return now - max(member.heartbeat_at, member.replied_at)
