@@ -23,8 +23,6 @@ CHURN_NODES: Final = 7
 #: The fraction of seeds whose cluster is too large for the overlay to be a full mesh, and the range of its size.
 LARGE_FRACTION: Final = 0.15
 LARGE_NODES: Final = (10, 16)
-#: The fraction of seeds in which each machine draws its own mode of failure detection.
-MIXED_FRACTION: Final = 0.2
 OVERLOAD_NODES: Final = (15, 40)
 
 
