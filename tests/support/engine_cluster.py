@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -40,6 +41,13 @@ from gossiper.errors import CONNECTION_REFUSED, PeerProtocolError
 from gossiper.explain.recorder import Recorder
 
 WALL = 1_700_000_000.0
+
+
+def create_engine(
+    config: EngineConfig, generation: int, values: Mapping[str, str | None], rng: Random, now: Now
+) -> GossipEngine:
+    """Return an engine that is already running in ``generation``, with ``values`` published."""
+    return GossipEngine(config, generation=generation, values=values, rng=rng, now=now)
 
 
 @dataclass
@@ -89,7 +97,7 @@ class Cluster:
         config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), **self.settings, **settings}
         initial_values: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
         initial_values.update(values or {})
-        engine = GossipEngine(
+        engine = create_engine(
             EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, interval_ms=1000, **config),
             generation=generation or next_generation(None, self.now.wall),
             values={key: value for key, value in initial_values.items() if value is not None},

@@ -8,6 +8,8 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from engine_cluster import create_engine
+
 from gossiper.core.effects import (
     CloseWatch,
     Effect,
@@ -22,12 +24,12 @@ from gossiper.core.effects import (
     TimerDue,
     WakeAt,
 )
-from gossiper.core.engine import EngineConfig, GossipEngine
+from gossiper.core.engine import EngineConfig
 from gossiper.core.events import EndpointView
-from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.liveness.peers import Trigger
+from gossiper.core.member import Member
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
-    DigestColumns,
     EchoReply,
     EchoRequest,
     EndpointState,
@@ -68,23 +70,17 @@ def build_tombstone(version: int) -> VersionedValue:
     return VersionedValue(version, "", deleted=True)
 
 
-def build_reply(generation: int, heartbeat: int, age_ms: int = 0) -> EchoReply:
-    """Return a probe reply. `ClusterState` identifies its sender by slot, so the endpoint is arbitrary."""
-    return EchoReply(Sender("shop", PROTOCOL_VERSION, A, generation), heartbeat, age_ms)
-
-
 class StateDriver:
     """A wrapper around the cluster state of node `LOCAL`, running in generation `GENERATION`."""
 
-    def __init__(self, **options: Any) -> None:
-        windows = ArrivalWindows(size=100, first_interval_seconds=1.0, interval_seconds_max=2.0)
-        detector = PhiAccrualFailureDetector(threshold=8.0, model=ExponentialModel(), windows=windows)
-        self.state = ClusterState(detector, endpoint=LOCAL, cluster_name="shop", now=START, **options)
+    def __init__(self, *, failure_detection: str = "monitors", **options: Any) -> None:
+        sender = Sender("shop", PROTOCOL_VERSION, LOCAL, 0, failure_detection=failure_detection)
+        self.state = ClusterState(sender, 1000, START, neighbor_count=4, **options)
         self.table = self.state.table
-        self.state.start_generation(GENERATION, 1000)
+        self.state.start_generation(GENERATION)
 
     def advance(self, seconds: float) -> None:
-        self.state.now = Now(self.state.now.monotonic + seconds, self.state.now.wall + seconds)
+        self.table.now = Now(self.state.now.monotonic + seconds, self.state.now.wall + seconds)
 
     def apply(
         self, endpoint: str = A, values: dict[str, str | VersionedValue] | None = None, version: int = 10, **fields: Any
@@ -92,32 +88,37 @@ class StateDriver:
         """Apply a delta as if it came directly from the endpoint that it describes."""
         return self.state.apply([build_delta(endpoint, values, version, **fields)], endpoint)
 
-    def add_member(self, endpoint: str = A, *, generation: int = GENERATION, **values: str) -> int:
-        """Add a NORMAL member that has replied to a probe, discard the events, and return its slot."""
+    def add_member(self, endpoint: str = A, *, generation: int = GENERATION, **values: str) -> Member:
+        """Add and return a NORMAL member that has replied to a probe, and discard the events."""
         self.apply(endpoint, {"STATUS": "NORMAL", **values}, generation=generation)
-        slot = self.slot(endpoint)
-        self.reply(endpoint, generation=generation)
-        self.state.drain_events()
-        return slot
+        self.reply(endpoint)
+        self.table.drain_events()
+        return self.member(endpoint)
 
-    def reply(self, endpoint: str = A, *, generation: int = GENERATION, heartbeat: int = HEARTBEAT) -> bool:
-        """Apply a probe reply from `endpoint`, and return whether it was accepted."""
-        return self.state.handle_probe_reply(self.slot(endpoint), build_reply(generation, heartbeat))
+    def reply(self, endpoint: str = A) -> None:
+        """Record a probe reply from the current generation of `endpoint`."""
+        self.state.peers.record_probe_reply(self.member(endpoint), 0)
 
-    def slot(self, endpoint: str = A) -> int:
-        slot = self.table.find_slot(endpoint)
-        assert slot is not None, endpoint
-        return slot
+    def mark_down(self, endpoint: str = A) -> None:
+        """Mark `endpoint` down, as the failure detection in use would."""
+        self.state.peers.apply(
+            self.member(endpoint), Trigger.CONVICTION if self.table.has_verdicts else Trigger.TIMEOUT
+        )
+
+    def member(self, endpoint: str = A) -> Member:
+        member = self.table.get(endpoint)
+        assert member is not None, endpoint
+        return member
 
     def view(self, endpoint: str = A) -> EndpointView:
-        return self.state.get_view(self.slot(endpoint))
+        return self.table.get_view(self.member(endpoint))
 
     def export(self, endpoint: str = A) -> EndpointState:
         """Return the full state that this node would send to a peer, including tombstones."""
-        return self.table.build_state(self.slot(endpoint), 0)
+        return self.member(endpoint).build_state()
 
     def drain_event_types(self) -> list[type]:
-        return [type(event) for event in self.state.drain_events()]
+        return [type(event) for event in self.table.drain_events()]
 
 
 def list_peers(size: int) -> list[str]:
@@ -134,12 +135,10 @@ class EngineDriver(StateDriver):
     The peers reply to requests and push heartbeats on a stream that never ends. They send nothing else.
     """
 
-    def __init__(self, size: int = 12, *, uses_monitors: bool = True, **settings: Any) -> None:
-        config = EngineConfig(
-            cluster_name="shop", endpoint=LOCAL, interval_ms=1000, uses_monitors=uses_monitors, **settings
-        )
-        self.engine = GossipEngine(config, generation=GENERATION, values={"STATUS": "NORMAL"}, rng=Random(1), now=START)
-        self.state, self.table, self.monitors = self.engine.state, self.engine.state.table, self.engine.monitors
+    def __init__(self, size: int = 12, **settings: Any) -> None:
+        config = EngineConfig(cluster_name="shop", endpoint=LOCAL, interval_ms=1000, **settings)
+        self.engine = create_engine(config, GENERATION, {"STATUS": "NORMAL"}, Random(1), START)
+        self.state, self.table = self.engine.state, self.engine.state.table
         self.peers = list_peers(size)
         self.silent: set[str] = set()
         self.refusing: set[str] = set()
@@ -151,8 +150,8 @@ class EngineDriver(StateDriver):
         self._agenda: list[tuple[float, int, EngineEvent]] = []
         self._order = count()
         self.state.apply([build_delta(peer, {"STATUS": "NORMAL"}, verdict=1) for peer in self.peers], A)
-        self.state.drain_events()
-        self.state.changed_verdicts.clear()
+        self.table.drain_events()
+        self.table.drain_verdicts()
         self.schedule(0.0, RoundDue())
         self.run(0.0)
 
@@ -199,7 +198,7 @@ class EngineDriver(StateDriver):
         if isinstance(event, RoundDue):
             self.schedule(1.0, event)
             for peer in sorted(self.watched - self.silent - self.refusing):
-                heartbeat = Heartbeat(build_sender(peer), self.peer_heartbeat, 0, self.health_scores.get(peer, 0))
+                heartbeat = Heartbeat(build_sender(peer), self.peer_heartbeat, self.health_scores.get(peer, 0))
                 self.schedule(LATENCY_SECONDS, HeartbeatReceived(peer, heartbeat))
         return effects
 
@@ -210,10 +209,9 @@ class EngineDriver(StateDriver):
     def respond(self, peer: str, request: Request) -> Reply:
         """Return the reply of a scripted peer."""
         if isinstance(request, EchoRequest):
-            return EchoReply(build_sender(peer), self.peer_heartbeat, 0, self.health_scores.get(peer, 0))
+            return EchoReply(build_sender(peer), self.peer_heartbeat, self.health_scores.get(peer, 0))
         if isinstance(request, GossipDigestSyn):
-            empty = DigestColumns.empty()
-            return GossipDigestAck(build_sender(peer), self.state.now.wall_ms, empty, empty, ())
+            return GossipDigestAck(build_sender(peer), self.state.now.wall_ms)
         return Receipt()
 
     def list_sends(self, kind: type[Request], since: float = 0.0) -> list[tuple[float, str, Any]]:
