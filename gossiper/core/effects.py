@@ -55,6 +55,10 @@ class SendFailed:
     peer: str
     request: Request
     reason: str
+    detail: str = field(default="", compare=False)
+    """A description for the operator."""
+    is_permanent: bool = field(default=False, compare=False)
+    """Whether the peer would reject the request again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +93,16 @@ class GenerationNotPersisted:
 
 
 # -- commands from the application and operators -----------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class StartRequested:
+    """A request to end the search, and to publish ``values`` in ``generation``, which must already be persisted."""
+
+    generation: int
+    values: Mapping[str, str | None]
+    alone_seconds: float = 0.0
+    """How long a node that has found no member keeps searching before it leads alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,9 +190,11 @@ class AssassinateRequested:
 
 @dataclass(frozen=True, slots=True)
 class SeedsChanged:
-    """The list of seeds has changed."""
+    """The list of seeds is known, which starts the search for the cluster, or has changed."""
 
     seeds: tuple[str, ...]
+    errors: tuple[str, ...] = ()
+    """The errors of the sources that could not be read, and that may list further seeds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +214,7 @@ EngineEvent = (
     | WatchEnded
     | GenerationPersisted
     | GenerationNotPersisted
+    | StartRequested
     | Publish
     | StatusChangeRequested
     | HealthChangeRequested

@@ -6,6 +6,7 @@ before any state has changed.
 
 The engine delegates to these modules:
 
+* ``lifecycle`` holds the phase of this node, and ``startup`` searches for the cluster in the first two phases.
 * ``overlay`` chooses the few peers that this node calls.
 * ``exchange`` finds the differences between two nodes (SYN, ACK and ACK2).
 * ``state`` merges updates and emits events.
@@ -20,7 +21,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, TypeVar
@@ -68,6 +68,7 @@ from gossiper.core.effects import (
     SendHeartbeat,
     SendReply,
     ShutdownRequested,
+    StartRequested,
     StatusChangeRequested,
     TimerDue,
     WakeAt,
@@ -75,13 +76,14 @@ from gossiper.core.effects import (
     WatchEnded,
 )
 from gossiper.core.endpoints import Networks
-from gossiper.core.events import EndpointAlive, EndpointJoined, Event
+from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointReplaced, Event
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.failure_detector import NormalModel
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
 from gossiper.core.leadership import Leadership
+from gossiper.core.lifecycle import Lifecycle, Phase
 from gossiper.core.liveness.detection import FailureDetection
 from gossiper.core.liveness.heartbeats import HEARTBEAT_PARTNERS, LOCAL_PAUSE_SECONDS, GossipedHeartbeats
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE, SLOW_CALL_FRACTION, LocalHealth
@@ -116,9 +118,10 @@ from gossiper.core.messages import (
     WatchRequest,
 )
 from gossiper.core.owners import Owners
-from gossiper.core.participation import Participation
-from gossiper.core.protocol import check_protocol_version
+from gossiper.core.protocol import check_compatibility
 from gossiper.core.quarantine import SavedPeer
+from gossiper.core.startup.identity import JoinRequest
+from gossiper.core.startup.search import Search
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now
 from gossiper.errors import LifecycleError, NotRunningError, PeerProtocolError
@@ -142,17 +145,9 @@ class EngineConfig:
     phi_threshold: float = 8.0
     acceptable_pause_seconds: float = 3.0
     failure_detection: str = "monitors"
-    seeds: tuple[str, ...] = ()
-    known_peers: Mapping[str, str] = field(default_factory=dict)
-    """A mapping from endpoint to host id for the peers known from an earlier run or from the shadow round."""
-    reported_peers: Mapping[str, bool] = field(default_factory=dict)
-    """The members that the shadow round reported as running, and whether each of them replied itself."""
+    join: JoinRequest = field(default_factory=JoinRequest)
     saved_peers: tuple[SavedPeer, ...] = ()
-    """The peers whose details, such as host id and generation, were saved on disk by an earlier run."""
-    found_members: bool = False
-    """Whether a member replied during the shadow round."""
-    search_intervals: int = 0
-    """How long this node searches for members before it leads alone, if none replied during the shadow round."""
+    """The peers that an earlier run has saved on disk."""
     min_members: int = 1
     forget_seconds: float = math.inf
     quiet_keys: tuple[str, ...] = ()
@@ -162,24 +157,12 @@ class EngineConfig:
 class GossipEngine:
     """The gossip state machine of one node. ``state`` may be read between calls to ``handle``."""
 
-    def __init__(
-        self,
-        config: EngineConfig,
-        *,
-        generation: int,
-        values: Mapping[str, str | None],
-        rng: Random,
-        now: Now,
-    ) -> None:
-        """Create an engine that publishes ``values`` in ``generation``, which must already be persisted.
+    def __init__(self, config: EngineConfig, *, rng: Random, now: Now) -> None:
+        """Create an engine in generation 0.
 
-        Raises:
-            LifecycleError: If ``values`` has a status in which a node cannot start.
+        ``SeedsChanged`` starts its search for the cluster. When ``search.outcome`` allows it, the caller persists a
+        generation and sends ``StartRequested``.
         """
-        status = parse_status(values.get(ApplicationState.STATUS))
-        if status not in INITIAL_STATUSES:
-            expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
-            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
         interval_seconds = config.interval_ms / 1000
         uses_monitors = config.failure_detection == Monitors.name
         self.config = config
@@ -206,23 +189,19 @@ class GossipEngine:
         else:
             self.detection = GossipedHeartbeats(self.state, self._probes, phi_threshold=config.phi_threshold)
         self.local = LocalEndpoint(self.state, config.interval_ms)
-        self.local.start(generation, values)
-        self.state.restore_peers(config.known_peers, config.saved_peers)
-        self.state.table.drain_events()
+        self.state.restore_peers(config.saved_peers, config.join.host_id)
         self._rumours = Rumours(self.state, self.state.overlay, health, quiet_keys=config.quiet_keys)
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
-        self._recipients = Recipients(self.state, self.state.overlay, config.reported_peers, interval_seconds, rng)
+        self._recipients = Recipients(self.state, self.state.overlay, {}, interval_seconds, rng)
         self.handover = Handover(self.state, self._recipients)
         self.user_events = UserEvents(self.state, self._rumours, self.handover)
-        self._participation = Participation(
-            self.state, interval_seconds, found_members=config.found_members, search_intervals=config.search_intervals
-        )
-        self._participation.update()
-        self.owners = Owners(self.state, self._participation)
-        self.leadership = Leadership(self.state, self.local, self._participation, rng, min_members=config.min_members)
+        self.lifecycle = Lifecycle(self.state)
+        self.owners = Owners(self.state, self.lifecycle)
+        self.leadership = Leadership(self.state, self.local, self.lifecycle, rng, min_members=config.min_members)
         self._digests = DigestExchange(self.state, self.detection, rng)
-        first_peer = next((peer for peer, has_replied in config.reported_peers.items() if has_replied), None)
-        self.is_introduced = first_peer is None
+        former_peers = {peer.endpoint: peer.host_id for peer in config.saved_peers if peer.endpoint in self.state.table}
+        self.search = Search(self.state, self.lifecycle, self._digests, config.join, former_peers)
+        self.is_introduced = True
         """Whether a member has received this node's state, and has afterward reported the members that it knows.
 
         Of two nodes that join through the same member, one then knows the other, even if that member stops at once.
@@ -232,10 +211,8 @@ class GossipEngine:
             self.state.overlay,
             health,
             rng,
-            first_peer=first_peer,
             needs_every_round=self.detection.needs_every_round,
         )
-        self._set_seeds(config.seeds)
         self._is_watched = False
         self._rng = rng
         self._last_round_at = now.monotonic
@@ -280,6 +257,8 @@ class GossipEngine:
             NotRunningError: If this node has stopped.
         """
         self.state.table.now = now
+        if self.lifecycle.is_starting:
+            return self._handle_while_starting(event)
         health_score = self.health.score
         self._detect_pause()
         effects = self._dispatch(event)
@@ -293,7 +272,7 @@ class GossipEngine:
         if not self.stopped:
             effects += self._probes.send_waiting()
         changes = self.state.table.drain_events()
-        self._participation.update()
+        self.lifecycle.update()
         self.leadership.handle_events(changes)
         leader_changes, leadership_effects = self.leadership.step()
         effects += leadership_effects
@@ -308,6 +287,53 @@ class GossipEngine:
         effects += self._report_rejections()
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
         return [*map(Notify, (*changes, *leader_changes)), *map(self._address_to_receiver, effects)]
+
+    def _handle_while_starting(self, event: EngineEvent) -> list[Effect]:
+        effects: list[Effect] = []
+        match event:
+            case SeedsChanged(seeds, errors):
+                self.schedule.set_seeds(seeds)
+                self.search.set_seeds(seeds, errors)
+            case RequestReceived(request):
+                try:
+                    self._check_peer(request.sender)
+                except PeerProtocolError as error:
+                    # This node speaks for no cluster yet, so its rejection must not end the search of the sender.
+                    raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
+                effects = self.search.handle_request(request)
+            case ReplyReceived(peer, GossipDigestSyn() as syn, GossipDigestAck() as ack):
+                failure = self._find_reply_failure(event)
+                effects = self.search.handle_failure(failure) if failure else self.search.handle_ack(peer, syn, ack)
+            case SendFailed():
+                effects = self.search.handle_failure(event)
+            case StartRequested():
+                self._start(event)
+                return list(map(Notify, self._drain_peer_events()))
+        return [*map(Notify, self._drain_peer_events()), *effects, *self.search.step(), *self._report_rejections()]
+
+    def _drain_peer_events(self) -> list[Event]:
+        """Return the events of a starting node. Subscribers would take the former node at its address for itself."""
+        self.state.table.drain_verdicts()
+        changes = self.state.table.drain_events()
+        self.leadership.handle_events(changes)
+        return [
+            c for c in changes if isinstance(c, EndpointReplaced) or getattr(c, "endpoint", "") != self.state.endpoint
+        ]
+
+    def _start(self, request: StartRequested) -> None:
+        status = parse_status(request.values.get(ApplicationState.STATUS))
+        if status not in INITIAL_STATUSES:
+            expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
+            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
+        self.local.start(request.generation, request.values)
+        self.lifecycle.start(request.alone_seconds)
+        self.lifecycle.update()
+        self.leadership.contact.record_reply(None)
+        self._last_round_at = self.state.now.monotonic
+        self._set_seeds(self.schedule.seeds)
+        self.schedule.silent_seeds = dict.fromkeys(self.search.targets.skipped)
+        self.schedule.polled_peer = next(iter(self.search.members_that_replied), None)
+        self.is_introduced = self.schedule.polled_peer is None
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
         """Queue rumours for what has changed, and adapt the digest exchanges and the heartbeat stream to it."""
@@ -399,26 +425,27 @@ class GossipEngine:
             text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         state.remove_expired()
+        is_convicted = self.lifecycle.phase is Phase.ISOLATED and state.table.local.is_convicted
         self.leadership.start_round()
         self.owners.review_unjudged()
-        effects += self._diagnostics.check(is_convicted=self._participation.is_convicted)
+        effects += self._diagnostics.check(is_convicted=is_convicted)
         effects += self.local.persist_if_due()
         self._probes.start_round()
         effects += self.detection.start_round()
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
-        is_in_doubt = paused_seconds > self.detection.base_timeout_seconds / 2 or self._participation.is_convicted
+        is_in_doubt = paused_seconds > self.detection.base_timeout_seconds / 2 or is_convicted
         if is_in_doubt or self.state.overlay.silent:
             self.schedule.record_difference()
         return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
 
     def _start_exchanges(self) -> list[Effect]:
         peers = self.schedule.start_round()
-        if self.config.min_members > 1 and (last_peer := self._participation.peer_to_confirm) is not None:
+        if self.config.min_members > 1 and (last_peer := self.leadership.contact.peer_to_confirm) is not None:
             peers = list(dict.fromkeys((*peers, last_peer)))
         effects: list[Effect] = []
         for peer in peers:
             effects.append(self._start_exchange(peer))
-            if self.config.min_members > 1 and self._participation.is_cut_off and self.leadership.has_resigned:
+            if self.config.min_members > 1 and self.leadership.contact.is_cut_off and self.leadership.has_resigned:
                 # If only the replies are lost, no exchange delivers this node's resignation.
                 effects.append(Send(peer, Rumour(self.state.sender, (self._build_local_state(),))))
         return effects
@@ -464,7 +491,7 @@ class GossipEngine:
         due = self.handover.due
         if not self.stopped:
             due = min(due, self.detection.due, self._rumours.due, self.schedule.due)
-            due = min(due, self.leadership.due, self._participation.due)
+            due = min(due, self.leadership.due, self.lifecycle.due)
         if due < self._wake_at:
             self._wake_at = due
             effects.append(WakeAt(due))
@@ -512,7 +539,7 @@ class GossipEngine:
         if generation == self.generation:
             self._diagnostics.was_probed = True
             self.local.record_probe(generation)
-            self._participation.record_probe()
+            self.lifecycle.was_reached = True
 
     def _record_contact(self, sender: Sender) -> None:
         """Have the sender of a message probed if it is not alive, so that one of its first contacts admits it."""
@@ -563,22 +590,15 @@ class GossipEngine:
     def _check_sender(self, sender: Sender) -> None:
         if self.stopped:
             raise PeerProtocolError("not_running", "this node has announced its shutdown")
-        if sender.cluster_name != self.config.cluster_name:
-            raise PeerProtocolError(
-                "cluster_mismatch", f"expected cluster name {self.config.cluster_name!r}, got {sender.cluster_name!r}"
-            )
-        check_protocol_version(sender)
-        if sender.failure_detection != self.config.failure_detection:
-            raise PeerProtocolError(
-                "failure_detection",
-                f"the cluster uses {self.config.failure_detection!r}, but {sender.endpoint} uses "
-                f"{sender.failure_detection!r}; give all nodes the same setting",
-            )
+        self._check_peer(sender)
         if sender.endpoint == self.config.endpoint:
             if sender.generation == self.generation:
                 raise PeerProtocolError("came_back", "this node contacted itself through a seed that resolves to it")
             raise PeerProtocolError("own_endpoint", f"two nodes advertise {sender.endpoint}; give each its own address")
-        if not self.state.is_allowed(sender.endpoint):
+
+    def _check_peer(self, sender: Sender) -> None:
+        check_compatibility(self.state.sender, sender)
+        if sender.endpoint != self.state.endpoint and not self.state.is_allowed(sender.endpoint):
             raise PeerProtocolError("not_allowed", f"{sender.endpoint} is not in this node's allowed_networks")
 
     def _record_call_duration(self, event: ReplyReceived) -> None:
@@ -588,21 +608,23 @@ class GossipEngine:
         ):
             self.health.record_call(event.deadline_fraction)
 
+    def _find_reply_failure(self, event: ReplyReceived) -> SendFailed | None:
+        """Return the failure that a reply amounts to if its sender cannot be a member, and otherwise None."""
+        try:
+            if not isinstance(event.reply, Receipt):
+                self._check_peer(event.reply.sender)
+        except PeerProtocolError as error:
+            return SendFailed(event.peer, event.request, error.reason, str(error), is_permanent=True)
+        return None
+
     def _handle_reply(self, event: ReplyReceived) -> list[Effect]:
         peer, request, reply = event.peer, event.request, event.reply
         if isinstance(reply, Receipt) or reply.sender.endpoint == peer:
             self._diagnostics.record_reply(peer, request)
-        if not isinstance(reply, Receipt):
-            if reply.sender.cluster_name != self.config.cluster_name:
-                return self._reject_reply(SendFailed(peer, request, "cluster_mismatch"))
-            if not self.state.is_allowed(reply.sender.endpoint):
-                return self._reject_reply(SendFailed(peer, request, "not_allowed"))
-            try:
-                check_protocol_version(reply.sender)
-            except PeerProtocolError as error:
-                failure_effects = self._reject_reply(SendFailed(peer, request, error.reason))
-                return [Warn(f"{peer} {error.reason}", f"rejected a reply from {peer}: {error}"), *failure_effects]
-        self._participation.record_reply(peer)
+        if (failure := self._find_reply_failure(event)) is not None:
+            warning = Warn(f"{peer} {failure.reason}", f"rejected a reply from {peer}: {failure.detail}")
+            return [warning, *self._reject_reply(failure)]
+        self.leadership.contact.record_reply(peer)
         self.schedule.silent_seeds.pop(peer, None)
         match request, reply:
             case GossipDigestSyn() as syn, GossipDigestAck() as ack:
@@ -622,10 +644,8 @@ class GossipEngine:
     def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck, *, was_fast: bool) -> list[Effect]:
         if self.stopped or ack.sender.generation == STARTUP_GENERATION:
             return []
-        if ack.deferred:
-            self._participation.record_deferred_states()
-        elif not ack.bucket_checksums:
-            self._participation.record_exchange()
+        if not ack.bucket_checksums:
+            self.lifecycle.record_exchange(is_complete=not ack.deferred)
         effects, has_updates = self._digests.handle_ack(peer, syn, ack, was_fast=was_fast and not ack.health_score)
         if has_updates:
             self.schedule.record_difference()
@@ -768,7 +788,7 @@ class GossipEngine:
         now = self.state.now.monotonic
         self.health.record_gossip_disabled(self._last_round_at, now)
         self._last_round_at, self._round_due = now, math.inf
-        self._participation.rejoin()
+        self.lifecycle.resume()
         self.detection.resume()
         self.schedule.record_difference()
 
@@ -782,9 +802,8 @@ class GossipEngine:
 
     def _set_seeds(self, seeds: tuple[str, ...]) -> None:
         self.schedule.set_seeds(seeds)
-        # A seed may be a name for a member that advertises another endpoint, and replied in the shadow round.
-        replied_peers = (peer for peer, has_replied in self.config.reported_peers.items() if has_replied)
-        self.state.seeds = frozenset((*seeds, *replied_peers))
+        # A seed may be a name for a member that advertises another endpoint, and replied during the search.
+        self.state.seeds = frozenset((*seeds, *self.search.members_that_replied))
 
 
 def _get_origin(event: EngineEvent) -> tuple[str, Rumour | None]:

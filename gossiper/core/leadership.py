@@ -27,6 +27,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
+from gossiper.core.contact import Contact
 from gossiper.core.effects import CandidacyRequested, Count, Effect, HigherTokenReported, JobCompleted, Warn
 from gossiper.core.events import (
     EndpointReplaced,
@@ -37,10 +38,11 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.lifecycle import Lifecycle, Phase
 from gossiper.core.member import Member
-from gossiper.core.participation import Participation
 from gossiper.core.roles import ROLE_KEY, format_role_numbers, is_valid_role, parse_role_numbers
 from gossiper.core.state import ClusterState
+from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
 from gossiper.limits import ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
 #: The largest random step that is added to a term. Without it, both sides of a partition would choose the same term
@@ -86,9 +88,11 @@ class Leadership:
     """
 
     def __init__(
-        self, state: ClusterState, local: LocalEndpoint, participation: Participation, rng: Random, *, min_members: int
+        self, state: ClusterState, local: LocalEndpoint, lifecycle: Lifecycle, rng: Random, *, min_members: int
     ) -> None:
-        self._state, self._local, self._participation, self._rng = state, local, participation, rng
+        self._state, self._local, self._lifecycle, self._rng = state, local, lifecycle, rng
+        self.contact = Contact(state)
+        self._phase = lifecycle.phase
         self._min_members = min_members
         self._interval_seconds = local.interval_ms / 1000
         self.leaders: dict[str, Leader] = {}
@@ -181,12 +185,9 @@ class Leadership:
     def step(self) -> tuple[list[LeaderChanged], list[Effect]]:
         """Make or withdraw the local claims that are due, and return the changes of leaders and other effects."""
         state = self._state
-        is_stopping = self._local.stopped and bool(self.leaders)
-        if not (
-            self._needs_step or is_stopping or self._participation.has_changed or self.due <= state.now.monotonic + 1e-6
-        ):
+        if not self._is_step_due():
             return [], []
-        self._needs_step, self.due = False, math.inf
+        self._needs_step, self._phase, self.due = False, self._lifecycle.phase, math.inf
         local_view = state.table.get_view(state.table.local)
         self._update_candidacies(local_view)
         if not (self._candidacies or self._claims or self.leaders or local_view.get(ApplicationState.LEADERSHIP)):
@@ -208,6 +209,11 @@ class Leadership:
         claims = rivals | {role: (term, state.endpoint) for role, term in terms.items() if term}
         return self._name_leaders(claims), effects
 
+    def _is_step_due(self) -> bool:
+        is_stopping = self._local.stopped and bool(self.leaders)
+        is_time = self.due <= self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
+        return self._needs_step or is_stopping or is_time or self._phase is not self._lifecycle.phase
+
     def _update_candidacies(self, local_view: EndpointView) -> None:
         published_role = local_view.get(ROLE_KEY) or ""
         roles = sorted({*self.job_runs, *([published_role] if is_valid_role(published_role) else [])})
@@ -221,19 +227,16 @@ class Leadership:
         """Return True if this node may lead: it is a serving member that takes part in a large enough cluster."""
         if self._local.stopped or local_view.status != Status.NORMAL or not local_view.serving:
             return False
-        self.due = min(self.due, self._participation.due)
-        return (
-            self._participation.may_lead
-            and not self._participation.is_convicted
-            and (self._min_members == 1 or self._participation.count_live_members() >= self._min_members)
-        )
+        if self._lifecycle.phase is not Phase.MEMBER:
+            return False
+        return self._min_members == 1 or self.contact.count_members() >= self._min_members
 
     def _report_missing_members(self) -> list[Effect]:
         """Return a warning if this node is about to resign because of ``min_members``."""
         roles = ", ".join(repr(role) for role, candidacy in self._candidacies.items() if candidacy.term)
         if not roles or self._local.stopped or self._min_members == 1:
             return []
-        count = self._participation.count_live_members()
+        count = self.contact.count_members()
         text = f"resigning from {roles}: in contact with {count} member(s), but min_members is {self._min_members}"
         return [Warn("min_members", text)] if count < self._min_members else []
 
@@ -286,7 +289,7 @@ class Leadership:
             claim_at = candidacy.reclaim_at
         else:
             return []
-        if now < claim_at - 1e-6:
+        if now < claim_at - TIMER_TOLERANCE_SECONDS:
             self.due = min(self.due, claim_at)
             return []
         return self._claim(role, candidacy)

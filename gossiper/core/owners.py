@@ -22,8 +22,8 @@ from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.events import EndpointView, Event, StateChanged, Where, matches
+from gossiper.core.lifecycle import Lifecycle
 from gossiper.core.member import NEVER
-from gossiper.core.participation import Participation
 from gossiper.core.state import ClusterState
 
 #: The number of hash buckets. With 100 members, their shares vary by about 4%.
@@ -102,9 +102,10 @@ class Candidates:
 class Owners:
     """One node's view of key ownership. ``find_owners`` is thread-safe, and only the engine calls the other methods."""
 
-    def __init__(self, state: ClusterState, participation: Participation) -> None:
+    def __init__(self, state: ClusterState, lifecycle: Lifecycle) -> None:
         self._state = state
-        self._participation = participation
+        self._lifecycle = lifecycle
+        self._was_reachable = False
         self._has_unjudged_candidates = False
         """Whether a cached candidate has not been reached yet, and therefore counts only for a while."""
         self._candidates: dict[tuple[Where, bool | None], Candidates | None] = {}
@@ -120,13 +121,11 @@ class Owners:
         members: Callable[[], Iterable[EndpointView]],
         member: Callable[[str], EndpointView | None],
     ) -> tuple[Owner, ...]:
-        """Return up to ``count`` owners of ``key`` in rank order, or an empty tuple until this node has joined.
+        """Return up to ``count`` owners of ``key`` in rank order.
 
         Only members that match ``where`` are eligible. Unless it is None, ``serving`` must match too. ``members``
         lists all members, and ``member`` looks one up by endpoint.
         """
-        if not self._participation.has_joined:
-            return ()
         # Read the cache before ``members``, so that an outdated result is stored in the dict that was discarded.
         cache = self._candidates
         candidates = cache.get((where, serving))
@@ -144,8 +143,8 @@ class Owners:
 
     def handle_events(self, events: Iterable[Event]) -> None:
         """Invalidate the cached candidates if any of ``events`` can affect them."""
-        if self._participation.has_changed:
-            self._candidates = {}
+        if self._was_reachable != self._lifecycle.is_reachable:
+            self._was_reachable, self._candidates = self._lifecycle.is_reachable, {}
         for event in events:
             filter_keys = {key for where, _ in tuple(self._candidates) for key, _ in where}
             keys = {ApplicationState.STATUS, ApplicationState.HEALTH, *_LOCATION_KEYS, *filter_keys}
@@ -165,7 +164,7 @@ class Owners:
         names the same owners as everybody else from the start.
         """
         if view.endpoint == self._state.endpoint:
-            return self._participation.is_visible and not self._participation.is_convicted
+            return self._was_reachable
         member = self._state.table.get(view.endpoint)
         if view.alive or member is None or not member.is_confirmed or member.probe_failed_at > NEVER:
             return view.alive

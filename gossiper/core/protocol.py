@@ -1,9 +1,28 @@
-"""Negotiates the version of the gossip protocol. ``Sender`` in gossip.proto states the rules for future versions."""
+"""Checks that the sender of a message belongs to this cluster. gossip.proto states the rules for protocol versions."""
 
 from __future__ import annotations
 
 from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Sender
 from gossiper.errors import PeerProtocolError
+
+
+def check_compatibility(local: Sender, sender: Sender) -> None:
+    """Check that ``sender`` can be a member of the cluster of the node ``local``.
+
+    Raises:
+        PeerProtocolError: If it has another cluster name or method of failure detection, or no common version.
+    """
+    if sender.cluster_name != local.cluster_name:
+        raise PeerProtocolError(
+            "cluster_mismatch", f"expected cluster name {local.cluster_name!r}, got {sender.cluster_name!r}"
+        )
+    check_protocol_version(sender)
+    if sender.failure_detection != local.failure_detection:
+        raise PeerProtocolError(
+            "failure_detection",
+            f"{local.endpoint} uses {local.failure_detection!r}, but {sender.endpoint} uses "
+            f"{sender.failure_detection!r}; give all nodes the same setting",
+        )
 
 
 def check_protocol_version(sender: Sender) -> int:

@@ -5,7 +5,7 @@
 
 ``SavedPeers`` covers a member that stays dead across a full cluster restart. No node has gossip state for it, so it
 could be neither replaced nor removed (CASSANDRA-16213). However, its peers still have its host id and generation on
-disk. These are provided to nodes in their shadow round and to the ``remove`` operation. They are never gossiped, and
+disk. These are provided to starting nodes and to the ``remove`` operation. They are never gossiped, and
 never cause an endpoint to be marked alive.
 """
 
@@ -161,7 +161,7 @@ def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> E
 
 
 def build_saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
-    """Build the state of a saved peer, to be sent to a node that is in its shadow round."""
+    """Build the state of a saved peer, to be sent to a node that is starting."""
     host_id = VersionedValue(version_of(PLACEHOLDER_HEARTBEAT, 1), peer.host_id)
     values = ((str(ApplicationState.HOST_ID), host_id),)
     return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)

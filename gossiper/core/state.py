@@ -93,7 +93,6 @@ class ClusterState:
         self.saved_peers = SavedPeers()
         self.hosts = HostIds(self.table, self.saved_peers, self._drop)
         self.peers = PeerLiveness(self.table, self.overlay, self.hosts.resolve)
-        self.peers.add(local, is_confirmed=True)
         self.seeds: frozenset[str] = frozenset()
         self.on_heartbeat: Callable[[Member], None] = lambda _member: None
         self.rejected: Counter[str] = Counter()
@@ -140,7 +139,8 @@ class ClusterState:
         old = self.table.local
         if generation <= old.generation:
             raise ValueError(f"generation must be higher than {old.generation}, got {generation}")
-        self._drop(old, -math.inf)
+        if (predecessor := self.table.get(self.endpoint)) is not None:
+            self._drop(predecessor, -math.inf)
         self.table.local = Member(self.endpoint, generation, old.interval_ms, self.now.monotonic, heartbeat=1)
         self._add(self.table.local)
         self.peers.add(self.table.local, is_confirmed=True)
@@ -251,7 +251,7 @@ class ClusterState:
         now = self.now
         if state.generation > self.table.generation_max:
             return "invalid_generation"
-        if state.endpoint == self.endpoint:
+        if self.table.get(state.endpoint) is self.table.local:
             return ""
         is_plausible = self.table.is_plausible(state.generation, state.interval_ms, state.heartbeat)
         if state.heartbeat <= PLACEHOLDER_HEARTBEAT or not is_plausible:
@@ -266,7 +266,7 @@ class ClusterState:
     def _find_exclusion(self, state: EndpointState, sender: str, size_max: int) -> str:
         """Return the reason why the endpoint of ``state`` must not become a member, or an empty string."""
         member = self.table.get(state.endpoint)
-        if member is not None and (member.generation or member is self.table.local):
+        if member is not None and member.generation:
             return ""
         if not self._retention.should_learn(state, sender, self.now):
             return "expired"
@@ -306,7 +306,9 @@ class ClusterState:
         member = Member(state.endpoint, state.generation, state.interval_ms, self.now.monotonic, state.heartbeat)
         self._add(member)
         self.table.set_values(member, *merge_values({}, 0, state), state.gc_version)
-        self.peers.add(member, is_confirmed=old_member is not None and old_member.is_confirmed)
+        # Members report only confirmed endpoints to a node that is starting.
+        is_confirmed = not self.table.local.generation or (old_member is not None and old_member.is_confirmed)
+        self.peers.add(member, is_confirmed=is_confirmed)
         if not member.is_stopped:
             self.peers.record_heartbeat(member, sender)
             self.on_heartbeat(member)
@@ -378,16 +380,13 @@ class ClusterState:
 
     # -- adding and forgetting endpoints -----------------------------------------------------------------------------
 
-    def restore_peers(self, host_ids: Mapping[str, str], peers: Iterable[SavedPeer] = ()) -> None:
-        """Add the endpoints of an earlier run, with their host ids and any other saved details.
-
-        They start as DOWN in generation 0, which never appears in a digest.
-        """
-        new_peers = [peer for peer in peers if peer.endpoint not in self.table and self.is_allowed(peer.endpoint)]
-        self.saved_peers.add([peer for peer in new_peers if peer.host_id != self.table.local.host_id], self.now.wall)
-        for endpoint, host_id in {**{peer.endpoint: peer.host_id for peer in new_peers}, **host_ids}.items():
-            if endpoint not in self.table and self.is_allowed(endpoint):
-                self._add_address(endpoint, host_id)
+    def restore_peers(self, peers: Iterable[SavedPeer], local_host_id: str) -> None:
+        """Add the peers of an earlier run. They are DOWN in generation 0, which never appears in a digest."""
+        new_peers = [peer for peer in peers if peer.endpoint != self.endpoint and self.is_allowed(peer.endpoint)]
+        self.saved_peers.add([peer for peer in new_peers if peer.host_id != local_host_id], self.now.wall)
+        for peer in new_peers:
+            if peer.endpoint not in self.table:
+                self._add_address(peer.endpoint, peer.host_id)
 
     def _add_address(self, endpoint: str, host_id: str) -> None:
         member = Member(endpoint, 0, 0, self.now.monotonic)

@@ -34,7 +34,7 @@ class EndpointTable:
     """The members that one node knows, by endpoint, and the changes that the engine has yet to pass on.
 
     Attributes:
-        local: The local node.
+        local: The local node. It is not in the table until it has started a generation.
         now: The time of the event being handled. The engine sets it.
         has_verdicts: Whether members are admitted and convicted for the whole cluster, which monitors do.
         checksum: The XOR of the checksums of all members.
@@ -53,7 +53,6 @@ class EndpointTable:
         self._wall_offset = now.wall - now.monotonic
         self._events: list[Event] = []
         self._changed_verdicts: dict[Member, None] = {}
-        self.add(local)
 
     def __len__(self) -> int:
         """Return the number of known endpoints."""

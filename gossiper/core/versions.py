@@ -18,6 +18,8 @@ GENERATION_STEP: Final = 2
 REMOVAL_STEP: Final = 1
 #: The shortest wait for a peer. A busy machine delays a new connection by a time that does not depend on the interval.
 WAIT_SECONDS_MIN: Final = 3.0
+#: The amount by which a timer may fire early because of floating-point rounding.
+TIMER_TOLERANCE_SECONDS: Final = 1e-6
 
 
 class Now(NamedTuple):

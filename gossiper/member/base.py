@@ -67,8 +67,8 @@ class GossiperBase:
         """Check whether this node should receive requests, for use in readiness probes.
 
         Returns:
-            The reason why the node is not ready, or an empty string if it is gossiping, its certificate (if any) is
-            valid and its application is serving.
+            The reason why the node is not ready, or an empty string if it is gossiping, its live peers (if any) can
+            reach it, its certificate (if any) is valid and its application is serving.
         """
         try:
             local_view = self.member(self.endpoint)
@@ -78,6 +78,8 @@ class GossiperBase:
             return "the node is starting"
         if certificate_error := self._runner.certificate_error:
             return certificate_error
+        if not self._read(lambda engine: engine.lifecycle.is_reachable):
+            return f"the other members have not reached this node at {self.endpoint}, or consider it down"
         if not local_view.serving:
             return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
         return (

@@ -57,11 +57,14 @@ from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
 from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Liveness, Reply, Request, Sender
 from gossiper.core.quarantine import round_seen_time
+from gossiper.core.startup.identity import Inheritance
+from gossiper.core.startup.targets import RETRY_INTERVALS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
     UNTRUSTED,
     DeliveryError,
     GossipError,
+    JoinError,
     LocalStateError,
     NotRunningError,
     PeerProtocolError,
@@ -71,9 +74,22 @@ from gossiper.errors import (
 from gossiper.explain.recorder import Recorder
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.engine_access import EngineAccess
-from gossiper.member.persistence import MemberFiles, affects_saved_peers, collect_peer_states
+from gossiper.member.persistence import (
+    MemberFiles,
+    affects_saved_peers,
+    collect_peer_states,
+    decode_saved_peers,
+    restore_departed_members,
+)
 from gossiper.member.reports import log_event
-from gossiper.member.startup import Startup, StartupResult
+from gossiper.member.startup import (
+    StartupResult,
+    build_engine_config,
+    choose_endpoint,
+    load_identity,
+    prepare_start,
+    supply_seeds,
+)
 from gossiper.member.subscriptions import Subscriber
 from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
@@ -160,7 +176,8 @@ class ProtocolRunner:
         """The health that the application reported most recently."""
         self._stall_reason = ""
         """The reason why the watchdog marked the application as not serving, or an empty string."""
-        self._startup: Startup | None = None
+        self._engine: GossipEngine | None = None
+        self._search_done = asyncio.Event()
         self._startup_result: StartupResult | None = None
         self._main_task: asyncio.Task[None] | None = None
         self._startup_done = asyncio.Event()
@@ -209,7 +226,15 @@ class ProtocolRunner:
         Raises:
             NotRunningError: Startup has not completed.
         """
-        return self.startup_result.engine
+        if self._startup_result is None:
+            raise NotRunningError("the gossiper is not running")
+        return self._get_engine()
+
+    def _get_engine(self) -> GossipEngine:
+        """Return the engine, even while it is still searching for the cluster."""
+        if self._engine is None:
+            raise NotRunningError("this node is starting")
+        return self._engine
 
     # -- start and stop ----------------------------------------------------------------------------------------------
 
@@ -269,8 +294,6 @@ class ProtocolRunner:
             await self._join()
             self.running = True
             self._startup_done.set()
-            if self.engine.is_introduced:
-                self._introduction_done.set()
             await self._gossip()
             await self._store_peers()
         except Exception as error:
@@ -292,29 +315,44 @@ class ProtocolRunner:
         await flush_logs()
 
     async def _join(self) -> None:
-        self._startup = Startup(
-            self.config,
-            files=self.files,
-            transport=self.transport,
-            tls=self.tls,
-            seeds=self.seeds,
-            clock=self.clock,
-            rng=self._rng,
-        )
-        startup_result = await self._startup.run(self._handle_request)
-        self.started_at = self.clock()
-        self._startup_result = startup_result
-        self._called_at = dict.fromkeys(self._startup.contacted_peers, self.started_at.monotonic)
-        self._startup = None  # It holds a copy of every member's state.
-        self.recorder = Recorder(startup_result.engine)
+        """Listen, let the engine search for the cluster, and start its first generation.
+
+        Raises:
+            LocalStateError: The data directory, the port or the credentials cannot be used.
+            JoinError: The cluster rejected this node, or no member replied in time.
+        """
+        config = self.config
+        identity = await load_identity(config, self.files)
+        saved_states = await asyncio.to_thread(self.files.load_peers)
+        endpoint = choose_endpoint(config, await self.transport.start(self._handle_request), self.tls)
+        engine_config = build_engine_config(config, endpoint, identity, decode_saved_peers(saved_states))
+        engine = self._engine = GossipEngine(engine_config, rng=self._rng, now=self.clock())
+        self.recorder = Recorder(engine)
+        outcome = await self._search(engine)
+        if isinstance(outcome, JoinError):
+            raise outcome
+        request, result = await prepare_start(config, engine, outcome, identity, self.files)
+        self._handle(request)
+        restore_departed_members(engine, saved_states)
+        self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
-        engine = startup_result.engine
-        logger.info(
-            "started endpoint=%s generation=%d host_id=%s",
-            engine.config.endpoint,
-            engine.generation,
-            startup_result.host_id,
-        )
+        if engine.is_introduced:
+            logger.info("alone endpoint=%s: starting a new cluster", endpoint)
+        logger.info("started endpoint=%s generation=%d host_id=%s", endpoint, engine.generation, result.host_id)
+
+    async def _search(self, engine: GossipEngine) -> Inheritance | JoinError:
+        async with asyncio.TaskGroup() as self._tasks:
+            timers = [
+                self._tasks.create_task(self._run_rounds(), name="gossip rounds"),
+                self._tasks.create_task(supply_seeds(self.seeds, engine.search, self.dispatch, self.clock)),
+            ]
+            while (outcome := engine.search.outcome) is None:
+                await self._search_done.wait()
+            # Do not let an unresponsive peer delay the start.
+            for task in (*timers, *self._send_tasks):
+                task.cancel()
+        self._in_flight.clear()
+        return outcome
 
     async def _gossip(self) -> None:
         """Gossip until a stop is requested, then announce the shutdown."""
@@ -380,7 +418,9 @@ class ProtocolRunner:
 
     def _close_idle_connections(self, now: float) -> None:
         idle_seconds = max(CONNECTION_IDLE_SECONDS, CONNECTION_IDLE_INTERVALS * self.config.interval_seconds)
-        for peer in sorted(self._called_at.keys() - self.engine.state.overlay.neighbors - self._watch_tasks.keys()):
+        for peer in sorted(
+            self._called_at.keys() - self._get_engine().state.overlay.neighbors - self._watch_tasks.keys()
+        ):
             if now - self._called_at[peer] > idle_seconds:
                 del self._called_at[peer]
                 self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
@@ -509,9 +549,7 @@ class ProtocolRunner:
 
     def _handle_request(self, request: Request) -> Reply:
         """Handle a request from a peer and return the reply."""
-        if self._startup_result is None and self._startup is not None:
-            return self._startup.handle_request(request)
-        if not self.running:
+        if self._startup_result is not None and not self.running:
             raise PeerProtocolError("not_running", "this node has stopped")
         reply = self._handle(RequestReceived(request))
         if reply is None:
@@ -520,8 +558,9 @@ class ProtocolRunner:
 
     def _handle(self, event: EngineEvent) -> Reply | None:
         reply: Reply | None = None
+        engine = self._get_engine()
         with self.access:
-            effects = self.engine.handle(event, self.clock())
+            effects = engine.handle(event, self.clock())
             self.recorder.observe(event, effects)
             for effect in effects:
                 if isinstance(effect, Notify):
@@ -532,6 +571,10 @@ class ProtocolRunner:
                 reply = effect.reply
             else:
                 self._apply_effect(effect)
+        if engine.search.outcome is not None:
+            self._search_done.set()
+        if engine.is_introduced and engine.lifecycle.is_reachable:
+            self._introduction_done.set()
         return reply
 
     def _apply_effect(self, effect: Effect) -> None:  # noqa: PLR0912 - One case per effect.
@@ -573,7 +616,7 @@ class ProtocolRunner:
             self.dispatch(TimerDue())
 
     def _on_seeds_changed(self, result: ReloadResult) -> None:
-        if self.running:  # otherwise the engine receives the seeds when it is created
+        if self.running:  # During the search, supply_seeds passes them on.
             self.dispatch(SeedsChanged(result.seeds))
 
     def _notify(self, event: Event) -> None:
@@ -644,10 +687,10 @@ class ProtocolRunner:
         if is_busy and not isinstance(request, EchoRequest):
             # Skipping is safe, because gossip sends the same information again in the next round.
             self.metrics.increment("gossiper_sends_skipped_total")
-            self.dispatch(SendFailed(peer, request, "busy"))
+            self.dispatch(SendFailed(peer, request, "busy", "no reply yet"))
             return
         self._in_flight[request_key] += 1
-        self._called_at[peer] = self.engine.state.now.monotonic
+        self._called_at[peer] = self.clock().monotonic
         self._spawn(self._deliver(peer, request), name=f"send {type(request).__name__} to {peer}")
 
     def _spawn(self, work: Coroutine[object, object, None], *, name: str) -> None:
@@ -680,34 +723,39 @@ class ProtocolRunner:
             logger.exception("internal_error watch peer=%s", peer)
             reason = "internal_error"
         finally:
-            self._called_at[peer] = self.engine.state.now.monotonic
+            self._called_at[peer] = self.clock().monotonic
         if self._watch_tasks.get(peer) is task:
             del self._watch_tasks[peer]
             self.dispatch(WatchEnded(peer, reason))
 
     async def _deliver(self, peer: str, request: Request) -> None:
         event: EngineEvent
+        engine = self._get_engine()
+        is_starting = engine.lifecycle.is_starting
         try:
-            base_seconds = self.config.exchange_timeout_seconds * self.engine.schedule.get_deadline_factor(peer)
-            timeout_seconds = base_seconds * self.engine.get_deadline_multiplier(peer)
+            base_seconds = self.config.exchange_timeout_seconds * engine.schedule.get_deadline_factor(peer)
+            timeout_seconds = base_seconds * engine.get_deadline_multiplier(peer)
+            if (
+                is_starting
+            ):  # A seed replies slowly when many nodes start together, so wait until the retry.
+                timeout_seconds = max(timeout_seconds, RETRY_INTERVALS * self.config.interval_seconds)
             sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)
             deadline_fraction = (self.clock().monotonic - sent_at) / base_seconds
             event = ReplyReceived(peer, request, reply, deadline_fraction)
         except TransportError as error:
-            if not error.retriable and error.reason != UNTRUSTED:  # The transport has logged a mismatch.
+            # The transport has logged a mismatch, and a search that fails reports its errors itself.
+            if not error.retriable and error.reason != UNTRUSTED and not is_starting:
                 self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")
-            event = SendFailed(peer, request, error.reason)
+            event = SendFailed(peer, request, error.reason, str(error), is_permanent=not error.retriable)
         except Exception:
             # A bug in the transport should affect only this message, not membership.
             self.metrics.increment("gossiper_internal_errors_total")
             logger.exception("internal_error send=%s peer=%s", type(request).__name__, peer)
-            event = SendFailed(peer, request, "internal_error")
+            event = SendFailed(peer, request, "internal_error", "internal error")
         finally:
             request_key = (peer, type(request))
             self._in_flight[request_key] -= 1
             if not self._in_flight[request_key]:
                 del self._in_flight[request_key]
         self.dispatch(event)
-        if self.engine.is_introduced:
-            self._introduction_done.set()

@@ -25,10 +25,12 @@ from gossiper.core.effects import (
     ReplyReceived,
     RequestReceived,
     RoundDue,
+    SeedsChanged,
     Send,
     SendFailed,
     SendHeartbeat,
     SendReply,
+    StartRequested,
     TimerDue,
     WakeAt,
     WatchEnded,
@@ -44,10 +46,13 @@ WALL = 1_700_000_000.0
 
 
 def create_engine(
-    config: EngineConfig, generation: int, values: Mapping[str, str | None], rng: Random, now: Now
+    config: EngineConfig, generation: int, values: Mapping[str, str | None], rng: Random, now: Now, seeds: tuple[str, ...] = ()
 ) -> GossipEngine:
     """Return an engine that is already running in ``generation``, with ``values`` published."""
-    return GossipEngine(config, generation=generation, values=values, rng=rng, now=now)
+    engine = GossipEngine(config, rng=rng, now=now)
+    engine.handle(SeedsChanged(seeds), now)
+    engine.handle(StartRequested(generation, values), now)
+    return engine
 
 
 @dataclass
@@ -97,12 +102,14 @@ class Cluster:
         config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), **self.settings, **settings}
         initial_values: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
         initial_values.update(values or {})
+        seeds = config.pop("seeds")
         engine = create_engine(
             EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, interval_ms=1000, **config),
             generation=generation or next_generation(None, self.now.wall),
             values={key: value for key, value in initial_values.items() if value is not None},
             rng=Random(self.rng.random()),
             now=self.now,
+            seeds=seeds,
         )
         self.streams = {link: stream for link, stream in self.streams.items() if link[0] != endpoint}
         self.engines[endpoint] = engine

@@ -44,7 +44,6 @@ from gossiper.core.messages import (
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
-    Liveness,
     take_states,
 )
 from gossiper.core.quarantine import build_rejection_state, build_saved_state
@@ -143,7 +142,7 @@ class DigestExchange:
         listed_endpoints = {digest.endpoint for digest in syn.digests}
         saved_peers = [peer for peer in state.saved_peers.all() if peer.endpoint not in listed_endpoints]
         saved_states = (build_saved_state(peer, self._table.local.interval_ms) for peer in saved_peers)
-        states = take_states(chain(map(self._withhold_doubtful_admission, self._select_states(to_send)), saved_states))
+        states = take_states(chain(self._select_states(to_send), saved_states))
         deferred_count = len(to_send) + len(saved_peers) - len(states)
         generation = state.quarantine.last_rejected_generation(endpoint, state.now.monotonic)
         if generation is not None:
@@ -152,11 +151,6 @@ class DigestExchange:
             SendReply(replace(ack, states=states, deferred=deferred_count)),
             *_count_deferred_states(deferred_count),
         ]
-
-    def _withhold_doubtful_admission(self, state: EndpointState) -> EndpointState:
-        """A newcomer takes an admission as proof that a member is running, so report only those that hold here."""
-        member = self._table.get(state.endpoint)
-        return state if member is not None and member.liveness is Liveness.ALIVE else replace(state, verdict=0)
 
     def _build_rejection(
         self, endpoint: str, generation: int, states: tuple[EndpointState, ...]

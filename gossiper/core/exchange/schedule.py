@@ -63,13 +63,12 @@ class ExchangeSchedule:
         health: LocalHealth,
         rng: Random,
         *,
-        first_peer: str | None,
         needs_every_round: bool,
     ) -> None:
         self.due = math.inf
         self.seeds: tuple[str, ...] = ()
         self.silent_seeds: dict[str, None] = {}
-        self.polled_peer = first_peer
+        self.polled_peer: str | None = None
         self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
         self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
         self._next_peer: str | None = None
@@ -104,9 +103,8 @@ class ExchangeSchedule:
             peers.append(self._rng.choice(unreachable_peers).endpoint)
         if is_due:
             peers += self._choose_seed(peers[:1], live_count, len(unreachable_peers))
-            if (
-                self.silent_seeds
-            ):  # A stalled member leads a cluster of its own, and chance would take minutes to find it.
+            # A stalled member leads a cluster of its own, and chance would take minutes to find it.
+            if self.silent_seeds:
                 peers.append(self._rng.choice(list(self.silent_seeds)))
         return list(dict.fromkeys(peers))
 

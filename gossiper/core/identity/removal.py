@@ -119,7 +119,7 @@ def _check_removable(state: ClusterState, member: Member) -> None:
 
 def _check_startup_grace(state: ClusterState, member: Member) -> None:
     """Raise ``LifecycleError`` if this node started too recently to tell whether a saved peer is alive."""
-    elapsed_seconds = state.now.monotonic - member.known_since
+    elapsed_seconds = state.now.monotonic - state.table.local.known_since
     grace_seconds = RUNNING_INTERVALS * state.table.local.interval_seconds
     if not member.generation and elapsed_seconds < grace_seconds:
         raise LifecycleError(

@@ -213,7 +213,8 @@ class PeerLiveness:
             member.is_confirmed = True
         if member.is_admitted:
             self.apply(member, Trigger.ADMISSION)
-        elif member.is_convicted and member.state is LivenessState.UNKNOWN:
+        # A node that is starting has no evidence of its own to set against a conviction.
+        elif member.is_convicted and (member.state is LivenessState.UNKNOWN or not self._table.local.generation):
             self.apply(member, Trigger.CONVICTION)
 
     def record_heartbeat(self, member: Member, source: str) -> None:

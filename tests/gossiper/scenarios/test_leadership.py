@@ -203,7 +203,7 @@ async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None
     await cluster.heal()
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [("10.0.0.2:7000", 11), ("10.0.0.1:7001", 4), ("10.0.0.1:7000", 1)])
+@pytest.mark.parametrize(("seed", "seconds"), [("10.0.0.2:7000", 31), ("10.0.0.1:7001", 4), ("10.0.0.1:7000", 1)])
 @cluster_of(0, metadata=WORKERS)
 async def test_member_with_other_seeds_searches_before_it_leads_alone(
     cluster: Members, seed: str, seconds: int
