@@ -735,9 +735,7 @@ class ProtocolRunner:
         try:
             base_seconds = self.config.exchange_timeout_seconds * engine.schedule.get_deadline_factor(peer)
             timeout_seconds = base_seconds * engine.get_deadline_multiplier(peer)
-            if (
-                is_starting
-            ):  # A seed replies slowly when many nodes start together, so wait until the retry.
+            if is_starting:  # A seed replies slowly when many nodes start together, so wait until the retry.
                 timeout_seconds = max(timeout_seconds, RETRY_INTERVALS * self.config.interval_seconds)
             sent_at = self.clock().monotonic
             reply = await self.transport.send(peer, request, timeout_seconds)

@@ -62,11 +62,12 @@ def observe_engines(owners: Owners, network: SimulatedNetwork, report: Report) -
     def observe(engine: GossipEngine, event: EngineEvent, now: Now) -> list[Effect]:
         endpoint = engine.config.endpoint
         try:
-            observer = observers.get(endpoint)
-            if observer is None or observer.engine is not engine:
-                observer = observers[endpoint] = Observer(engine, owners, network)
+            was_starting = engine.lifecycle.is_starting
             effects = handle(engine, event, now)
-            observer.check(event, effects, now)
+            if not was_starting:
+                observers[endpoint].check(event, effects, now)
+            elif not engine.lifecycle.is_starting:
+                observers[endpoint] = Observer(engine, owners, network)
         except Violation as violation:
             report(violation)
             raise
@@ -116,6 +117,10 @@ class Observer:
         if owners.get_generation(self._name, engine.generation) is not None:
             raise Violation("generation_reused", f"{self._name} reused generation {engine.generation}")
         self.record_local()
+        for member in self._table:  # What the node has learned during its search, when no events were observed.
+            if member is not self._table.local:
+                view = EndpointView(member.generation, liveness=LivenessView(member.liveness))
+                self._views[member.endpoint] = view
 
     def check(self, event: EngineEvent, effects: list[Effect], now: Now) -> None:
         """Check the step that handled ``event`` against the node's previous view and what its peers published."""

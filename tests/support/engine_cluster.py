@@ -46,7 +46,12 @@ WALL = 1_700_000_000.0
 
 
 def create_engine(
-    config: EngineConfig, generation: int, values: Mapping[str, str | None], rng: Random, now: Now, seeds: tuple[str, ...] = ()
+    config: EngineConfig,
+    generation: int,
+    values: Mapping[str, str | None],
+    rng: Random,
+    now: Now,
+    seeds: tuple[str, ...] = (),
 ) -> GossipEngine:
     """Return an engine that is already running in ``generation``, with ``values`` published."""
     engine = GossipEngine(config, rng=rng, now=now)
