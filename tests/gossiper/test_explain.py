@@ -42,8 +42,8 @@ pytest_plugins = ["gossiper.testing.plugin"]
 A, B, C, D, E = (f"10.0.0.{number}:7000" for number in range(5))
 
 
-def make_settled_cluster(size: int = 5, *, uses_monitors: bool = True) -> Cluster:
-    cluster = Cluster(size, uses_monitors=uses_monitors)
+def make_settled_cluster(size: int = 5, *, failure_detection: str = "monitors") -> Cluster:
+    cluster = Cluster(size, failure_detection=failure_detection)
     cluster.run(30)
     return cluster
 
@@ -211,7 +211,7 @@ def test_failure_detector_reports_phi_only_for_watched_and_probed_members() -> N
 def test_forged_conviction_is_refuted_and_counts_as_one_flap() -> None:
     cluster = make_settled_cluster()
     observer = next(endpoint for endpoint in (A, B, D) if endpoint != find_watcher(cluster))
-    state = replace(cluster.engines[C].state.table.build_state(cluster.engines[C].state.local_slot, 0), verdict=2)
+    state = replace(cluster.engines[C].state.table.local.build_state(), verdict=2)
     conviction = Conviction(C, state.generation, 2, explain_endpoint(cluster).monitors)
     rumour = Rumour(cluster.engines[E].state.sender, (state,), convictions=(conviction,))
     cluster.dispatch(observer, RequestReceived(rumour))
@@ -232,8 +232,7 @@ def test_old_gossiped_heartbeats_are_not_reported_as_silence() -> None:
     for explanation in unwatched:
         assert get_verdict(explanation).endswith("is UP: its monitors reach it.")
         assert parse_rows(explanation).keys() == {"Since", "Monitors"}
-    table, recorder = cluster.engines[A].state.table, cluster.recorders[A]
-    assert sum(bool(len(recorder.get_silence_curve(slot).seconds)) for slot in table.used_slots().tolist()) == 1
+    assert len(cluster.recorders[A].curves) == 1
     with_failed_probe = replace(unwatched[0], live_probe=ProbeResult(False, "deadline"))
     assert "did not reply to this node" in get_verdict(with_failed_probe)
 
@@ -374,7 +373,7 @@ def test_link_that_stays_broken_after_a_partition_is_explained() -> None:
 
 
 def test_without_monitors_this_node_convicts_alone() -> None:
-    cluster = make_settled_cluster(3, uses_monitors=False)
+    cluster = make_settled_cluster(3, failure_detection="heartbeats")
     assert re.search("is UP: .*heartbeat", get_verdict(explain_endpoint(cluster)))
     del cluster.engines[C]
     cluster.run(30)
@@ -382,7 +381,7 @@ def test_without_monitors_this_node_convicts_alone() -> None:
 
 
 def test_without_monitors_the_verdict_reports_a_failed_live_probe() -> None:
-    explanation = explain_endpoint(make_settled_cluster(3, uses_monitors=False))
+    explanation = explain_endpoint(make_settled_cluster(3, failure_detection="heartbeats"))
     assert "reply" not in get_verdict(replace(explanation, live_probe=ProbeResult(succeeded=True)))
     verdict = get_verdict(replace(explanation, live_probe=ProbeResult(False, "deadline")))
     assert "reply" in verdict
@@ -390,7 +389,7 @@ def test_without_monitors_the_verdict_reports_a_failed_live_probe() -> None:
 
 
 def test_endpoints_that_never_replied_are_explained() -> None:
-    cluster = Cluster(2, uses_monitors=True)
+    cluster = Cluster(2, failure_detection="monitors")
     cluster.dropped_request_types |= {EchoRequest, WatchRequest}
     cluster.run(3)
     assert explain_endpoint(cluster, B).reason is Reason.UNCONFIRMED
@@ -403,7 +402,7 @@ def test_endpoints_that_never_replied_are_explained() -> None:
 def test_saved_and_unknown_endpoints_are_explained() -> None:
     cluster = Cluster(0)
     peer = SavedPeer(C, "host-c", "dc1", "r1", 1_600_000_000, int(cluster.now.wall))
-    cluster.add(A, saved_peers=(peer,), uses_monitors=True)
+    cluster.add(A, saved_peers=(peer,), failure_detection="monitors")
     cluster.run(3)
     explanation = explain_endpoint(cluster)
     assert explanation.reason is Reason.SAVED_PEER_ONLY

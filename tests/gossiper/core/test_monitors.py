@@ -8,7 +8,6 @@ from random import Random
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
 
-from gossiper.core.application_states import HEARTBEATS
 from gossiper.core.effects import Publish, Send, ShutdownRequested, TimerDue, Warn, WatchEnded
 from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.messages import Rumour
@@ -33,8 +32,10 @@ def test_nodes_agree_on_the_monitors_and_the_first_one_watches(size: int) -> Non
     cluster = make_monitored_cluster(size)
     for name in cluster.engines:
         (monitors,) = {
-            tuple(engine.monitors.find_monitors(engine.state.table.find_slots((name,)).item()))
+            engine.detection.get_ballot(member).monitors
             for engine in cluster.engines.values()
+            for member in engine.state.table
+            if member.endpoint == name
         }
         assert len(set(monitors) - {name}) == min(4, size - 1)
         assert monitors[0] == find_watcher(cluster, name)
@@ -99,7 +100,9 @@ def test_members_that_fail_with_their_monitors_are_convicted(seed: int) -> None:
     cluster.run(15)
     assert len(cluster.get_convictions()) == 12 * 12
     assert cluster.is_converged()
-    assert not any(engine.monitors.investigations or engine.overlay.silent_slots for engine in cluster.engines.values())
+    assert not any(
+        engine.state.peers.investigations or engine.state.overlay.silent for engine in cluster.engines.values()
+    )
 
 
 @pytest.mark.parametrize("survivor_count", [1, 2])
@@ -202,41 +205,11 @@ def test_paused_observer_convicts_no_peer_and_is_readmitted() -> None:
         cluster.dispatch(A, TimerDue())
         cluster.run(12)
         assert A not in list_convicting_nodes(cluster)
-        assert paused_engine.monitors.health.paused_seconds >= seconds - 1
+        assert paused_engine.health.paused_seconds >= seconds - 1
         assert cluster.get_liveness(A) == {"alive"}
 
 
 # -- members that rely on gossiped heartbeats --------------------------------------------------------------------------
-
-
-def make_mixed_cluster(size: int, step: int) -> tuple[Cluster, list[str]]:
-    """Return a cluster in which every ``step``-th member uses monitors, and the endpoints of the other members."""
-    cluster, others = Cluster(0), list[str]()
-    for number in range(size):
-        endpoint = f"10.0.0.{number}:7000"
-        if number % step == 1:
-            cluster.add(endpoint, uses_monitors=True)
-        else:
-            cluster.add(endpoint, values={"CAPABILITIES": f"plain,{HEARTBEATS}"})
-            others.append(endpoint)
-    cluster.run(15)
-    assert all(cluster.get_liveness(name) == {"alive"} for name in cluster.engines)
-    return cluster, others
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("victim", [A, B])
-@pytest.mark.parametrize("step", [2, 4])
-def test_mixed_cluster_watches_every_member_and_convicts_only_the_dead(step: int, victim: str) -> None:
-    cluster, others = make_mixed_cluster(8, step)
-    assert {target for _, target in cluster.streams} == cluster.engines.keys()
-    assert not {source for source, _ in cluster.streams}.intersection(others)
-    cluster.run(30)
-    del cluster.engines[victim]
-    cluster.run(7)
-    assert {cluster.get_view(name)[victim][1] for name in cluster.engines.keys() - others} == {"down"}
-    cluster.run(30)
-    assert list_convicting_nodes(cluster) == sorted(cluster.engines)
 
 
 def test_members_without_monitors_create_no_verdicts() -> None:
@@ -245,7 +218,7 @@ def test_members_without_monitors_create_no_verdicts() -> None:
     del cluster.engines[C]
     cluster.run(40)
     assert cluster.get_liveness(C) == {"down"}
-    assert not any(engine.state.table.verdict.any() for engine in cluster.engines.values())
+    assert not any(member.verdict for engine in cluster.engines.values() for member in engine.state.table)
     assert not cluster.sent_counts.keys() & {"WatchRequest", "IndirectEchoRequest", "Suspicion"}
 
 
@@ -259,4 +232,4 @@ def test_rumours_go_only_to_neighbors() -> None:
     cluster.advance_time(0.2)
     sends = [effect for effect in cluster.effects if isinstance(effect, Send) and isinstance(effect.request, Rumour)]
     assert {send.peer for send in sends} == cluster.engines.keys() - {C}
-    assert all(send.peer in cluster.engines[send.request.sender.endpoint].overlay.neighbors for send in sends)
+    assert all(send.peer in cluster.engines[send.request.sender.endpoint].state.overlay.neighbors for send in sends)

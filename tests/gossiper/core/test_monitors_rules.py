@@ -1,4 +1,4 @@
-"""Tests for the numbered invariants of `monitors`, on one engine among scripted peers."""
+"""Tests for the numbered invariants of `investigator`, on one engine among scripted peers."""
 
 from __future__ import annotations
 
@@ -6,20 +6,31 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from state_driver import (
+from scripted_peers import (
     DEADLINE_SECONDS,
     GENERATION,
     HEARTBEAT,
     LOCAL,
-    START,
-    EngineDriver,
-    build_delta,
+    STRANGER,
+    ScriptedNode,
     build_sender,
+    build_state,
 )
 
-from gossiper.core.effects import EnableRequested, SendFailed, ShutdownRequested, WatchEnded
-from gossiper.core.liveness.monitors import PROBES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX
+from gossiper.core.effects import (
+    Disconnect,
+    Effect,
+    EnableRequested,
+    Notify,
+    OpenWatch,
+    SendFailed,
+    ShutdownRequested,
+    WatchEnded,
+)
+from gossiper.core.events import EndpointSuspected
 from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
+from gossiper.core.liveness.probes import PROBES_IN_FLIGHT_MAX
+from gossiper.core.liveness.relays import REQUESTS_IN_FLIGHT_MAX
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,
@@ -34,26 +45,33 @@ from gossiper.core.messages import (
 )
 from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX
 
-STRANGER = "127.0.9.9:7000"
 #: The timeout with regular heartbeats: the mean interval plus the acceptable pause plus 5.612 minimum deviations.
 TIMEOUT_SECONDS = 1 + 3 + 5.612 * 0.05
 ALIVE, SUSPECT, DOWN = Liveness.ALIVE, Liveness.SUSPECT, Liveness.DOWN
 
 
-class MonitorDriver(EngineDriver):
+class Watcher(ScriptedNode):
     """A node that has just received a heartbeat from `target`, the member that it watches."""
 
     def __init__(self, size: int = 12) -> None:
+        self.forgotten: set[str] = set()
+        """The silent peers that reply over a new connection."""
         super().__init__(size)
         self.run(10.01)
         (self.target,) = self.watched
         self.relays = [peer for peer in self.find_monitors(self.target) if peer != LOCAL]
-        self.other = next(peer for peer in self.peers if peer not in (*self.engine.overlay.neighbors, *self.relays))
+        self.other = next(peer for peer in self.peers if peer not in (*self.state.overlay.neighbors, *self.relays))
         """A member that this node does not call."""
         self.effects.clear()
 
+    def execute(self, effect: Effect) -> None:
+        if isinstance(effect, Disconnect) and effect.peer in self.forgotten:
+            self.forgotten.remove(effect.peer)
+            self.silent.remove(effect.peer)
+        super().execute(effect)
+
     def find_monitors(self, endpoint: str) -> list[str]:
-        return self.monitors.find_monitors(self.slot(endpoint))
+        return self.state.overlay.find_monitors(self.get_member(endpoint))
 
     def silence_target(self, seconds: float) -> None:
         self.silent.add(self.target)
@@ -69,21 +87,21 @@ class MonitorDriver(EngineDriver):
 
     def send_verdict(self, endpoint: str, verdict: int, *observers: str, sender: str = "") -> None:
         convictions = (Conviction(endpoint, GENERATION, verdict, observers),) if observers else ()
-        state = build_delta(endpoint, from_version=10, verdict=verdict)
+        state = build_state(endpoint, verdict=verdict)
         self.receive(Rumour(build_sender(sender or self.relays[0]), (state,), convictions=convictions))
 
     def list_receivers(self, kind: type[Request]) -> list[str]:
         return [peer for _, peer, _ in self.list_sends(kind)]
 
     def get_liveness(self, endpoint: str = "") -> Liveness:
-        return self.view(endpoint or self.target).liveness
+        return super().get_liveness(endpoint or self.target)
 
 
 # -- the course of an investigation ------------------------------------------------------------------------------------
 
 
 def test_silence_leads_to_a_probe_then_to_indirect_probes_and_then_to_a_vote() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(2.0)
     assert not node.list_sends(EchoRequest)
     node.run(0.25)
@@ -97,7 +115,7 @@ def test_silence_leads_to_a_probe_then_to_indirect_probes_and_then_to_a_vote() -
 
 
 def test_refusals_ask_the_monitors_immediately_and_lead_to_a_vote_after_the_grace_period() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.refusing.add(node.target)
     node.handle(WatchEnded(node.target, "unavailable"))
     node.run(0.01)
@@ -109,7 +127,7 @@ def test_refusals_ask_the_monitors_immediately_and_lead_to_a_vote_after_the_grac
 
 
 def test_three_votes_convict_and_the_rumour_names_the_voters() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(5)
     first, second, _ = node.relays
     node.vote(first, first)
@@ -125,7 +143,7 @@ def test_three_votes_convict_and_the_rumour_names_the_voters() -> None:
 
 @pytest.mark.parametrize("flaw", ["stranger", "not asked", "other generation", "expired"])
 def test_invalid_vote_does_not_count(flaw: str) -> None:
-    node = MonitorDriver(40)
+    node = Watcher(40)
     node.silence_target(5)
     unasked_peer = min(set(node.peers) - {node.target, *node.list_receivers(IndirectEchoRequest)})
     voter = {"stranger": STRANGER, "not asked": unasked_peer}.get(flaw, node.relays[0])
@@ -136,8 +154,8 @@ def test_invalid_vote_does_not_count(flaw: str) -> None:
 
 
 def test_other_coordinator_waits_for_the_vote_of_a_watcher_that_replies() -> None:
-    node = MonitorDriver()
-    node.target = node.engine.overlay.neighbors[1]
+    node = Watcher()
+    node.target = node.state.overlay.neighbors[1]
     watcher, *others = node.find_monitors(node.target)
     node.silent.add(node.target)
     node.handle(SendFailed(node.target, Rumour(node.state.sender, ()), "deadline"))
@@ -149,7 +167,7 @@ def test_other_coordinator_waits_for_the_vote_of_a_watcher_that_replies() -> Non
 
 
 def test_failed_call_does_not_delay_the_vote_of_the_watcher() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(1.5)
     node.handle(SendFailed(node.target, Rumour(node.state.sender, ()), "deadline"))
     node.run(TIMEOUT_SECONDS - 1.5 + 0.02)
@@ -157,33 +175,29 @@ def test_failed_call_does_not_delay_the_vote_of_the_watcher() -> None:
 
 
 def test_neighbors_are_asked_if_the_monitors_do_not_reply() -> None:
-    node = MonitorDriver(40)
+    node = Watcher(40)
     node.silent.update(node.relays)
     node.silence_target(3.6)
-    assert set(node.list_receivers(IndirectEchoRequest)) >= set(node.engine.overlay.neighbors)
+    assert set(node.list_receivers(IndirectEchoRequest)) >= set(node.state.overlay.neighbors)
 
 
 def test_silent_neighbors_give_way_and_the_others_are_probed() -> None:
-    node = MonitorDriver(40)
-    neighbors = node.engine.overlay.neighbors
+    node = Watcher(40)
+    neighbors = node.state.overlay.neighbors
     node.silent.update(neighbors[:2])
     node.run(4)
     assert set(node.list_receivers(EchoRequest)) >= set(neighbors)
-    assert node.silent.isdisjoint(node.engine.overlay.neighbors)
+    assert node.silent.isdisjoint(node.state.overlay.neighbors)
     node.silent.clear()
     node.run(3)
-    assert node.engine.overlay.neighbors == neighbors
-
-
-def test_the_quorum_is_capped_by_the_number_of_monitors() -> None:
-    assert [MonitorDriver().monitors.required_votes(count) for count in range(6)] == [1, 1, 2, 3, 3, 3]
+    assert node.state.overlay.neighbors == neighbors
 
 
 # -- invariant 1: only a reply ends an investigation -------------------------------------------------------------------
 
 
-def test_gossiped_heartbeats_only_extend_the_timeout() -> None:
-    node = MonitorDriver()
+def test_heartbeats_without_a_reply_only_extend_the_timeout() -> None:
+    node = Watcher()
     history = []
     for _ in range(18):
         node.silence_target(1)
@@ -193,39 +207,35 @@ def test_gossiped_heartbeats_only_extend_the_timeout() -> None:
 
 
 def test_reply_clears_a_suspicion_and_its_votes() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(5)
     node.vote(node.relays[0])
     node.silent.clear()
     node.run(1)
-    assert (node.get_liveness(), node.monitors.list_voters(node.slot(node.target))) == (ALIVE, ())
+    assert (node.get_liveness(), node.engine.detection.get_ballot(node.get_member(node.target)).voters) == (ALIVE, ())
 
 
 @pytest.mark.parametrize(("is_relay", "step", "expected"), [(True, 0, ALIVE), (True, 1, SUSPECT), (False, 0, SUSPECT)])
 def test_only_a_relay_that_reached_the_generation_clears_a_suspicion(
     *, is_relay: bool, step: int, expected: Liveness
 ) -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(5)
     sender = build_sender(node.relays[0] if is_relay else STRANGER)
     node.receive(IndirectEchoAck(sender, node.target, GENERATION + step, HEARTBEAT))
     assert node.get_liveness() is expected
 
 
-@pytest.mark.parametrize("change", ["restart", "slot reuse", "readmission"])
+@pytest.mark.parametrize("change", ["restart", "readmission"])
 def test_investigation_does_not_outlive_its_subject(change: str) -> None:
-    node = MonitorDriver()
-    endpoint, slot = node.target, node.slot(node.target)
+    node = Watcher()
+    endpoint = node.target
     node.silence_target(5)
     if change == "restart":
         node.apply(endpoint, {"STATUS": "NORMAL"}, generation=GENERATION + 2, verdict=1)
-    elif change == "slot reuse":
-        node.table.remove(endpoint)
-        node.apply(endpoint := STRANGER, {"STATUS": "NORMAL"}, verdict=1)
     else:
         node.send_verdict(endpoint, 2, *node.relays)
         node.send_verdict(endpoint, 3)
-    assert node.slot(endpoint) == slot
     node.run(1)
     node.vote(*node.relays)
     assert node.get_liveness(endpoint) is ALIVE
@@ -235,7 +245,7 @@ def test_investigation_does_not_outlive_its_subject(change: str) -> None:
 
 
 def test_relay_acknowledges_a_reply_once() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.ask(node.other, silence_ms=60_000)
     node.run(5)
     assert node.list_receivers(EchoRequest) == [node.other]
@@ -244,7 +254,7 @@ def test_relay_acknowledges_a_reply_once() -> None:
 
 
 def test_relay_votes_after_a_third_of_the_timeout_however_long_the_claimed_silence() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silent.add(node.other)
     node.ask(node.other, silence_ms=2**31)
     node.run(TIMEOUT_SECONDS / 3 - 0.01)
@@ -254,29 +264,82 @@ def test_relay_votes_after_a_third_of_the_timeout_however_long_the_claimed_silen
 
 
 def test_relay_stops_probing_when_the_requests_stop() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silent.add(node.other)
     node.ask(node.other, silence_ms=5000)
     node.run(5)
-    assert (node.monitors.investigations, node.get_liveness(node.other)) == ({}, ALIVE)
+    assert (node.state.peers.investigations, node.get_liveness(node.other)) == ({}, ALIVE)
 
 
 def test_relay_probes_only_live_generations_of_peers() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.ask(STRANGER, LOCAL)
     node.ask(node.other, generation=GENERATION + 2)
     assert not node.list_sends(EchoRequest)
 
 
 def test_unknown_peer_cannot_direct_probes_and_acknowledgments() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.ask(*node.peers, sender=STRANGER)
     node.run(1)
     assert (node.list_sends(EchoRequest), node.list_sends(IndirectEchoAck)) == ([], [])
 
 
+def raise_doubt(node: Watcher, cause: str, *, is_forgotten: bool) -> str:
+    """Silence a member, make the node investigate it for ten seconds, and return that member."""
+    member = {"late heartbeat": node.target, "failed call": node.state.overlay.neighbors[1]}.get(cause, node.other)
+    node.silent.add(member)
+    if is_forgotten:
+        node.forgotten.add(member)
+    if cause == "failed call":
+        node.handle(SendFailed(member, Rumour(node.state.sender, ()), "deadline"))
+    elif cause == "conviction":
+        node.send_verdict(member, 2)
+    for _ in range(10):
+        if cause == "probe request":
+            node.ask(member, silence_ms=60_000)
+        node.run(1)
+    return member
+
+
+def is_suspicion(effect: Effect, member: str) -> bool:
+    return (
+        isinstance(effect, Notify) and isinstance(effect.event, EndpointSuspected) and effect.event.endpoint == member
+    )
+
+
+CAUSES = pytest.mark.parametrize("cause", ["late heartbeat", "failed call", "probe request", "conviction"])
+
+
+@CAUSES
+def test_vote_follows_a_probe_over_a_new_connection(cause: str) -> None:
+    node = Watcher()
+    member = raise_doubt(node, cause, is_forgotten=False)
+    (reconnected_at,) = (time for time, effect in node.effects if effect == Disconnect(member))
+    (suspected_at,) = (time for time, effect in node.effects if is_suspicion(effect, member))
+    assert (reconnected_at, member) in [(time, peer) for time, peer, _ in node.list_sends(EchoRequest)]
+    assert suspected_at - reconnected_at > 0.5, "the new connection should get time to reply"
+    assert all(time >= suspected_at for time, _, _ in node.list_sends(Suspicion))
+
+
+@CAUSES
+def test_member_that_replies_only_over_a_new_connection_is_never_suspected(cause: str) -> None:
+    node = Watcher()
+    member = raise_doubt(node, cause, is_forgotten=True)
+    assert not node.forgotten
+    assert not any(is_suspicion(effect, member) for _, effect in node.effects)
+    assert (node.get_liveness(member), node.list_sends(Suspicion)) == (ALIVE, [])
+
+
+def test_stream_moves_to_the_new_connection() -> None:
+    node = Watcher()
+    node.forgotten.add(node.target)
+    node.silence_target(4)
+    assert [effect.peer for _, effect in node.effects if isinstance(effect, OpenWatch)] == [node.target]
+
+
 def test_votes_of_others_do_not_convict_before_the_local_vote() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(3)
     node.vote(*node.relays)
     node.run(1)
@@ -287,7 +350,7 @@ def test_votes_of_others_do_not_convict_before_the_local_vote() -> None:
 
 @pytest.mark.parametrize("silence_seconds", [0.0, 4.2])
 def test_local_pause_does_not_count_as_silence(silence_seconds: float) -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(silence_seconds)
     node.advance(60)
     node.run(2)
@@ -300,7 +363,7 @@ def test_local_pause_does_not_count_as_silence(silence_seconds: float) -> None:
 
 
 def test_conviction_by_three_monitors_applies_immediately_and_is_forwarded() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     monitors = node.find_monitors(node.other)[:3]
     node.send_verdict(node.other, 2, *monitors)
     assert node.get_liveness(node.other) is DOWN
@@ -310,7 +373,7 @@ def test_conviction_by_three_monitors_applies_immediately_and_is_forwarded() -> 
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("observers", ["none", "two monitors", "one monitor repeatedly", "other members"])
 def test_other_conviction_depends_on_a_local_probe(observers: str, *, is_silent: bool) -> None:
-    node = MonitorDriver()
+    node = Watcher()
     monitors = node.find_monitors(node.other)
     names = {
         "none": [],
@@ -323,12 +386,12 @@ def test_other_conviction_depends_on_a_local_probe(observers: str, *, is_silent:
     node.run(1.4)
     assert (node.get_liveness(node.other), node.list_receivers(EchoRequest)[0]) == (ALIVE, node.other)
     node.run(4)
-    verdict = node.table.verdict[node.slot(node.other)]
+    verdict = node.get_member(node.other).verdict
     assert (node.get_liveness(node.other), verdict) == ((DOWN, 2) if is_silent else (ALIVE, 3))
 
 
 def test_watcher_refutes_a_conviction_of_a_member_that_sends_heartbeats() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.send_verdict(node.target, 2, *node.relays)
     assert node.get_liveness() is ALIVE
     node.run(0.1)
@@ -336,14 +399,14 @@ def test_watcher_refutes_a_conviction_of_a_member_that_sends_heartbeats() -> Non
 
 
 def test_unknown_peer_cannot_confirm_a_pending_conviction() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.send_verdict(node.other, 2)
     node.send_verdict(node.other, 2, *node.find_monitors(node.other), sender=STRANGER)
     assert node.get_liveness(node.other) is ALIVE
 
 
 def test_pending_conviction_is_verified_after_gossip_resumes() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silent.add(node.other)
     node.send_verdict(node.other, 2)
     node.handle(ShutdownRequested())
@@ -354,10 +417,28 @@ def test_pending_conviction_is_verified_after_gossip_resumes() -> None:
     assert node.get_liveness(node.other) is DOWN
 
 
-# -- invariant 4: the work is bounded ----------------------------------------------------------------------------------
+# -- invariant 4: a relay that has succeeded is asked again ------------------------------------------------------------
 
 
-def count_in_flight_max(node: EngineDriver, kind: type[Request]) -> int:
+def test_relay_that_has_reached_one_member_is_asked_about_the_next() -> None:
+    node = Watcher(40)
+    node.silence_target(3)
+    node.silent.clear()
+    bridge = next(peer for peer in node.relays if peer not in node.find_monitors(node.other))
+    node.receive(IndirectEchoAck(build_sender(bridge), node.target, GENERATION, HEARTBEAT))
+    node.effects.clear()
+    node.silent.add(node.other)
+    node.ask(node.other, sender=node.find_monitors(node.other)[0], silence_ms=3000)
+    node.run(0.5)
+    assert bridge in [
+        peer for _, peer, ask in node.list_sends(IndirectEchoRequest) if ask.targets[0].endpoint == node.other
+    ]
+
+
+# -- invariant 5: the work is bounded ----------------------------------------------------------------------------------
+
+
+def count_in_flight_max(node: ScriptedNode, kind: type[Request]) -> int:
     """Return the highest number of requests of type `kind` that were in flight to silent peers at one time."""
     times = [time for time, peer, _ in node.list_sends(kind) if peer in node.silent]
     return max(sum(end - DEADLINE_SECONDS + 1e-6 < time <= end for time in times) for end in times)
@@ -365,19 +446,19 @@ def count_in_flight_max(node: EngineDriver, kind: type[Request]) -> int:
 
 @pytest.mark.slow
 def test_probes_and_requests_in_flight_are_bounded_when_all_peers_fail() -> None:
-    node = MonitorDriver(120)
+    node = Watcher(120)
     node.silent.update(node.peers)
     node.run(60)
     assert {node.get_liveness(peer) for peer in node.peers} == {DOWN}
     assert count_in_flight_max(node, EchoRequest) <= PROBES_IN_FLIGHT_MAX
     assert count_in_flight_max(node, IndirectEchoRequest) <= REQUESTS_IN_FLIGHT_MAX
-    assert (node.monitors.investigations, node.engine.overlay.silent_slots) == ({}, frozenset())
+    assert (node.state.peers.investigations, node.state.overlay.silent) == ({}, {})
 
 
 def test_many_convictions_are_verified_with_bounded_probes() -> None:
-    node = MonitorDriver(120)
+    node = Watcher(120)
     node.silent.update(set(node.peers) - {node.relays[0]})
-    states = tuple(build_delta(peer, from_version=10, verdict=2) for peer in node.silent)
+    states = tuple(build_state(peer, verdict=2) for peer in node.silent)
     node.receive(Rumour(build_sender(node.relays[0]), states))
     node.run(12)
     assert {node.get_liveness(peer) for peer in node.silent} == {DOWN}
@@ -385,9 +466,9 @@ def test_many_convictions_are_verified_with_bounded_probes() -> None:
 
 
 def test_invented_endpoints_leave_half_of_the_probes_to_investigations() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silent.update(f"127.2.0.{host}:7000" for host in range(1, 101))
-    node.receive(Rumour(build_sender(STRANGER), tuple(build_delta(peer, {"STATUS": "NORMAL"}) for peer in node.silent)))
+    node.receive(Rumour(build_sender(STRANGER), tuple(build_state(peer) for peer in node.silent)))
     for peer in node.silent:
         node.receive(EchoRequest(build_sender(peer), GENERATION))
     assert count_in_flight_max(node, EchoRequest) == PROBES_IN_FLIGHT_MAX // 2
@@ -396,7 +477,7 @@ def test_invented_endpoints_leave_half_of_the_probes_to_investigations() -> None
 
 
 def test_requesters_are_bounded() -> None:
-    node = MonitorDriver(OBSERVERS_MAX + 10)
+    node = Watcher(OBSERVERS_MAX + 10)
     for peer in node.peers:
         node.ask(node.other, sender=peer)
     node.run(0.1)
@@ -405,7 +486,7 @@ def test_requesters_are_bounded() -> None:
 
 @pytest.mark.parametrize("fault", ["silent", "refusing"])
 def test_undecided_investigation_has_a_bounded_rate(fault: str) -> None:
-    node = MonitorDriver()
+    node = Watcher()
     getattr(node, fault).add(node.target)
     node.run(10)
     node.timer_count = 0
@@ -417,16 +498,16 @@ def test_undecided_investigation_has_a_bounded_rate(fault: str) -> None:
 
 
 def test_neighbor_that_a_relay_has_reached_is_not_probed_again_immediately() -> None:
-    node = MonitorDriver()
-    neighbor = node.engine.overlay.neighbors[1]
+    node = Watcher()
+    neighbor = node.state.overlay.neighbors[1]
     node.refusing.add(neighbor)
     node.silence_target(3)
     node.receive(IndirectEchoAck(build_sender(node.find_monitors(neighbor)[0]), neighbor, GENERATION, HEARTBEAT))
-    assert node.slot(neighbor) not in node.monitors.investigations
+    assert node.get_member(neighbor) not in node.state.peers.investigations
 
 
 def test_health_score_of_the_member_extends_its_timeout() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.health_scores[node.target] = HEALTH_SCORE_MAX
     node.run(1)
     node.silence_target(5 * TIMEOUT_SECONDS - 0.1)
@@ -437,7 +518,7 @@ def test_health_score_of_the_member_extends_its_timeout() -> None:
 
 def test_outdated_health_score_does_not_delay_a_vote() -> None:
     """A member that was overloaded when this node last probed it, such as during its start, has long recovered."""
-    node = MonitorDriver()
+    node = Watcher()
     node.health_scores[node.other] = HEALTH_SCORE_MAX
     node.ask(node.other)
     node.run(60)
@@ -451,25 +532,25 @@ def test_outdated_health_score_does_not_delay_a_vote() -> None:
 
 
 def test_an_opinion_reports_the_local_view() -> None:
-    node = MonitorDriver()
+    node = Watcher()
     node.silence_target(5)
-    node.state.quarantine.add(STRANGER, 7, START.monotonic + 100)
-    opinion = build_opinion(node.state, node.monitors, node.target)
+    node.state.quarantine.add(STRANGER, 7, 100.0)
+    opinion = build_opinion(node.state, node.engine.detection, node.target)
     assert replace(opinion, silence_seconds=None, direct_silence_seconds=None) == Opinion(
         LOCAL, SUSPECT, GENERATION, HEARTBEAT + 10, monitoring=True, suspecting=True
     )
     assert opinion.direct_silence_seconds == pytest.approx(5, abs=0.01)
-    assert build_opinion(node.state, node.monitors, node.other).direct_silence_seconds is None
-    assert build_opinion(node.state, node.monitors, LOCAL).silence_seconds == 0
-    assert build_opinion(node.state, node.monitors, STRANGER) == Opinion(LOCAL, Liveness.UNKNOWN, 7)
+    assert build_opinion(node.state, node.engine.detection, node.other).direct_silence_seconds is None
+    assert build_opinion(node.state, node.engine.detection, LOCAL).silence_seconds == 0
+    assert build_opinion(node.state, node.engine.detection, STRANGER) == Opinion(LOCAL, Liveness.UNKNOWN, 7)
 
 
 def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints() -> None:
-    node = MonitorDriver()
-    assert find_non_live_members(node.state, node.monitors) == {}
+    node = Watcher()
+    assert find_non_live_members(node.state, node.engine.detection) == {}
     node.silence_target(4.2)
-    node.state.convict(node.slot(node.other), ())
+    node.convict(node.other)
     node.apply(STRANGER)
     assert node.get_liveness() is ALIVE
     expected = {node.other: DOWN, STRANGER: Liveness.UNKNOWN, node.target: SUSPECT}
-    assert find_non_live_members(node.state, node.monitors) == expected
+    assert find_non_live_members(node.state, node.engine.detection) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
@@ -9,9 +10,8 @@ from typing import Any
 
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
-from state_driver import GENERATION, EngineDriver, build_delta, build_sender, list_peers
+from scripted_peers import GENERATION, ScriptedNode, build_sender, build_state, list_peers
 
-from gossiper.core.application_states import HEARTBEATS
 from gossiper.core.effects import Publish, Warn
 from gossiper.core.exchange.schedule import ACTIVE_ROUNDS, IDLE_ROUNDS, POLLS_MAX, QUIET_POLLS
 from gossiper.core.liveness.local_health import LocalHealth
@@ -29,21 +29,21 @@ from gossiper.limits import HEALTH_SCORE_MAX
 FIRST_PEER = list_peers(1)[0]
 
 
-def make_idle_node(size: int = 12, **settings: Any) -> EngineDriver:
-    node = EngineDriver(size, **settings)
+def make_idle_node(size: int = 12, **settings: Any) -> ScriptedNode:
+    node = ScriptedNode(size, **settings)
     node.run(ACTIVE_ROUNDS + 0.5)
     return node
 
 
-def list_exchanges(node: EngineDriver, seconds: float) -> list[str]:
+def list_exchanges(node: ScriptedNode, seconds: float) -> list[str]:
     """Run for `seconds`, and return the receiver of each SYN."""
     since = node.seconds
     node.run(seconds)
     return [peer for _, peer, _ in node.list_sends(GossipDigestSyn, since)]
 
 
-def send_update(node: EngineDriver, kind: type[Rumour | GossipDigestAck2] = GossipDigestAck2) -> None:
-    node.receive(kind(build_sender(FIRST_PEER), (build_delta(FIRST_PEER, {"a": "1"}, 20 + int(node.seconds)),)))
+def send_update(node: ScriptedNode, kind: type[Rumour | GossipDigestAck2] = GossipDigestAck2) -> None:
+    node.receive(kind(build_sender(FIRST_PEER), (build_state(FIRST_PEER, {"a": "1"}, 20 + int(node.seconds)),)))
 
 
 # -- rounds ------------------------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ def send_update(node: EngineDriver, kind: type[Rumour | GossipDigestAck2] = Goss
 def test_idle_node_exchanges_digests_with_a_neighbor_in_every_fifth_round() -> None:
     node = make_idle_node()
     peers = list_exchanges(node, 30 * IDLE_ROUNDS)
-    assert (len(peers), set(peers)) == (30, set(node.engine.overlay.neighbors))
+    assert (len(peers), set(peers)) == (30, set(node.state.overlay.neighbors))
 
 
 @pytest.mark.parametrize("cause", ["exchange", "local change"])
@@ -79,54 +79,68 @@ def test_quiet_key_spreads_through_an_idle_cluster() -> None:
 
 
 def test_node_without_monitors_never_backs_off() -> None:
-    node = EngineDriver(3, uses_monitors=False)
-    for peer in node.peers:
-        node.reply(peer)
+    node = ScriptedNode(3, failure_detection="heartbeats")
     node.run(0.5)
     assert len(list_exchanges(node, 15)) == 15
-
-
-def test_node_does_not_back_off_while_a_live_peer_needs_gossiped_heartbeats() -> None:
-    node = make_idle_node()
-    node.apply(FIRST_PEER, {"CAPABILITIES": HEARTBEATS}, 20)
-    assert len(list_exchanges(node, 20)) == 20
-    node.apply(FIRST_PEER, {"STATUS": "LEFT"}, 30)
-    node.run(ACTIVE_ROUNDS + 1)
-    assert len(list_exchanges(node, 20)) == 20 // IDLE_ROUNDS
 
 
 @pytest.mark.parametrize(("size", "expected"), [(2, 200), (20, 20)])
 def test_all_members_together_contact_an_unreachable_one_twice_per_round(size: int, expected: int) -> None:
     node = make_idle_node(size)
-    node.state.convict(node.slot(FIRST_PEER), ())
+    node.convict(FIRST_PEER)
     node.silent.add(FIRST_PEER)
     assert list_exchanges(node, 200).count(FIRST_PEER) == pytest.approx(expected, abs=10)
 
 
 def test_seed_is_contacted_with_the_ratio_of_seeds_to_peers() -> None:
-    seed = min(set(list_peers(8)) - set(make_idle_node(8).engine.overlay.neighbors))
+    seed = min(set(list_peers(8)) - set(make_idle_node(8).state.overlay.neighbors))
     counts = Counter(list_exchanges(make_idle_node(8, seeds=(seed,)), 200 * IDLE_ROUNDS))
     assert counts[seed] == pytest.approx(200 / 8, abs=12)
 
 
 def test_node_without_live_peers_contacts_its_seed_in_every_round() -> None:
-    node = EngineDriver(0, seeds=(FIRST_PEER,))
-    node.apply(FIRST_PEER, {"STATUS": "NORMAL"})
+    node = ScriptedNode(0, seeds=(FIRST_PEER,))
+    node.apply(FIRST_PEER)
     node.silent.add(FIRST_PEER)
     node.run(0.5)
     assert list_exchanges(node, 15) == [FIRST_PEER] * 15
 
 
+def count_idle_steps(size: int) -> int:
+    """Return the number of lines and calls that a node executes in idle rounds, including the exchanges of a peer."""
+    node, step_count = make_idle_node(size), 0
+    node.run(IDLE_ROUNDS)
+    syn = GossipDigestSyn(build_sender(FIRST_PEER), node.table.now.wall_ms, node.table.checksum)
+
+    def count_step(*_: object) -> Any:
+        nonlocal step_count
+        step_count += 1
+        return count_step
+
+    tracer = sys.gettrace()
+    sys.settrace(count_step)
+    try:
+        for _ in range(2 * IDLE_ROUNDS):
+            node.run(1)
+            node.receive(syn)
+    finally:
+        sys.settrace(tracer)
+    return step_count
+
+
+def test_no_step_of_an_idle_round_visits_every_member() -> None:
+    # One visit of every member, in only one of the rounds, would exceed this margin.
+    assert count_idle_steps(2000) < count_idle_steps(20) + 1000
+
+
 # -- polling -----------------------------------------------------------------------------------------------------------
 
 
-class Newcomer(EngineDriver):
+class Newcomer(ScriptedNode):
     """A node that joins through `FIRST_PEER`, which reports one more member in each of its first `news_count` ACKs."""
 
     def __init__(self, news_count: int, size: int = 30) -> None:
-        self.news = [
-            build_delta(f"127.2.0.{host + 1}:7000", {"STATUS": "NORMAL"}, verdict=1) for host in range(news_count)
-        ]
+        self.news = [build_state(f"127.2.0.{host + 1}:7000", verdict=1) for host in range(news_count)]
         super().__init__(size, reported_peers={FIRST_PEER: True})
         self.engine.is_introduced = True
 
@@ -148,7 +162,7 @@ class Newcomer(EngineDriver):
 @pytest.mark.parametrize(("news_count", "expected"), [(0, QUIET_POLLS), (3, 3 + QUIET_POLLS), (100, POLLS_MAX)])
 def test_newcomer_polls_until_no_more_members_appear(news_count: int, expected: int) -> None:
     node = Newcomer(news_count)
-    assert FIRST_PEER not in node.engine.overlay.neighbors
+    assert FIRST_PEER not in node.state.overlay.neighbors
     assert len(node.list_poll_times()) == expected
     assert not node.list_sends(Rumour), "the joins that a poll reports should not start rumours"
 
@@ -169,8 +183,8 @@ def test_newcomer_stops_polling_a_peer_that_fails() -> None:
 # -- joins -------------------------------------------------------------------------------------------------------------
 
 
-def join(node: EngineDriver, endpoint: str) -> None:
-    node.receive(GossipDigestAck2(build_sender(endpoint), (build_delta(endpoint, {"STATUS": "NORMAL"}),)))
+def join(node: ScriptedNode, endpoint: str) -> None:
+    node.receive(GossipDigestAck2(build_sender(endpoint), (build_state(endpoint),)))
 
 
 def test_one_rumour_carries_a_join_and_its_admission() -> None:
@@ -196,7 +210,7 @@ def test_joins_are_batched_but_do_not_delay_other_updates() -> None:
 
 
 def test_members_that_start_together_converge_with_a_linear_number_of_probes() -> None:
-    cluster = Cluster(40, uses_monitors=True)
+    cluster = Cluster(40, failure_detection="monitors")
     cluster.run(8)
     assert cluster.is_converged()
     assert cluster.sent_counts["EchoRequest"] <= 4 * 40

@@ -17,8 +17,8 @@ from gossiper.testing import Crossing, Fault, FaultKind, MemoryCluster, run
 def test_conviction_waits_for_a_running_watcher_that_knows_the_member_is_slow(is_watcher_running: bool) -> None:
     cluster, member = make_monitored_cluster(8), "10.0.0.3:7000"
     engine = cluster.engines[member]
-    watcher, coordinator, *_ = engine.monitors.find_monitors(engine.state.local_slot)
-    engine.monitors.health.score = HEALTH_SCORE_MAX
+    watcher, coordinator, *_ = engine.state.overlay.find_monitors(engine.state.table.local)
+    engine.health.score = HEALTH_SCORE_MAX
     cluster.run(1)
     del cluster.engines[member]
     if not is_watcher_running:
@@ -34,8 +34,9 @@ def test_watcher_learns_of_a_late_round_before_that_round_runs() -> None:
     cluster, member = make_monitored_cluster(2), "10.0.0.1:7000"
     cluster.time += 1.5
     cluster.dispatch(member, TimerDue())
-    table = cluster.engines["10.0.0.0:7000"].state.table
-    assert table.health_score[table.find_slot(member)] == cluster.engines[member].monitors.health.score > 0
+    watched = cluster.engines["10.0.0.0:7000"].state.table.get(member)
+    assert watched is not None
+    assert watched.health_score == cluster.engines[member].health.score > 0
 
 
 def test_calls_to_a_slow_member_have_longer_deadlines() -> None:
@@ -45,13 +46,13 @@ def test_calls_to_a_slow_member_have_longer_deadlines() -> None:
         async with MemoryCluster() as cluster:
             observer, member = [await cluster.start_node() for _ in range(2)]
             await cluster.converged()
-            member._runner.engine.monitors.health.start_round = lambda *_, **__: None  # type: ignore[method-assign]
-            member._runner.engine.monitors.health.score = HEALTH_SCORE_MAX
+            member._runner.engine.health.start_round = lambda *_, **__: None  # type: ignore[method-assign]
+            member._runner.engine.health.score = HEALTH_SCORE_MAX
             await asyncio.sleep(3.0)
             cluster.network.delay(observer.endpoint, member.endpoint, 2.0)
             await asyncio.sleep(30.0)
-            table = observer._runner.engine.state.table
-            assert table.probe_failed_at[table.find_slot(member.endpoint)] < 0
+            explanation = await observer.explain(member.endpoint)
+            assert "unanswered" not in {probe.kind for probe in explanation.probe_history}
             assert observer.is_alive(member.endpoint)
 
     run(scenario())
@@ -65,7 +66,7 @@ def test_member_whose_calls_queue_up_for_ten_seconds_is_not_convicted_when_its_s
             _, member = [await cluster.start_node(seeds=("10.0.0.1:7000",)) for _ in range(2)]
             await cluster.converged()
             observer, deadline = cluster.nodes[0], asyncio.get_running_loop().time() + 30
-            while not any(target.opened_at > 0 for target in observer._runner.engine.monitors.watches.targets.values()):
+            while not observer._runner.engine.detection.measure_silences(0.0):
                 assert asyncio.get_running_loop().time() < deadline
                 await asyncio.sleep(0.1)
             await asyncio.sleep(12)
@@ -98,7 +99,7 @@ def test_crowd_of_newcomers_neither_convicts_nor_floods_a_seed_that_answers_late
             await cluster.converged(timeout_seconds=60)
             await asyncio.sleep(10)
             assert call_count <= 15 * len(members)
-            assert {int(node._runner.engine.state.table.verdict.max()) for node in members} == {1}
+            assert max(member.verdict for node in members for member in node._runner.engine.state.table) == 1
             for node in cluster.nodes:
                 await cluster.kill(node)
 
@@ -112,7 +113,7 @@ def test_forming_cluster_waits_longer_after_any_sign_of_slowness(number: int, se
     del cluster.engines[member]
     for _ in range(seconds):
         for engine in cluster.engines.values():
-            engine.monitors.health.raised_at = cluster.time
+            engine.health.raised_at = cluster.time
         cluster.run(1)
     assert cluster.get_liveness(member) == {"alive"}
     cluster.run(25)

@@ -11,10 +11,12 @@ from effort import scale_for_soak
 from engine_cluster import Cluster, make_monitored_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import GENERATION, A, StateDriver
+from scripted_peers import GENERATION, STRANGER, ScriptedNode
 
 from gossiper.core.effects import Count, RequestReceived, SendReply
+from gossiper.core.liveness.peers import FLAP_MEMORY_INTERVALS
 from gossiper.core.messages import (
+    ALL_BUCKETS,
     PROTOCOL_VERSION,
     Conviction,
     EndpointState,
@@ -27,7 +29,6 @@ from gossiper.core.messages import (
     Sender,
     VersionedValue,
 )
-from gossiper.core.state import FLAP_MEMORY_INTERVALS
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 SEED, MEMBER, VICTIM = (f"10.0.0.{number}:7000" for number in range(3))
@@ -35,8 +36,8 @@ ATTACKER = "10.6.6.6:7000"
 
 
 def get_verdicts(cluster: Cluster, endpoint: str) -> set[int]:
-    tables = [engine.state.table for engine in cluster.engines.values()]
-    return {table.verdict[table.find_slots((endpoint,))].item() for table in tables}
+    members = [member for engine in cluster.engines.values() for member in engine.state.table]
+    return {member.verdict for member in members if member.endpoint == endpoint}
 
 
 # -- merging -----------------------------------------------------------------------------------------------------------
@@ -45,49 +46,34 @@ def get_verdicts(cluster: Cluster, endpoint: str) -> set[int]:
 @settings(max_examples=scale_for_soak(25), deadline=None)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=8))
 def test_highest_verdict_wins_and_never_marks_a_live_member_down(verdicts: list[int]) -> None:
-    node = StateDriver(uses_monitors=True)
+    node = ScriptedNode(0)
     for count, verdict in enumerate(verdicts, 1):
-        was_alive = count > 1 and node.view().alive
-        node.apply(A, {"STATUS": "NORMAL"}, verdict=verdict)
+        was_alive = count > 1 and node.get_member(STRANGER).is_alive
+        node.apply(STRANGER, verdict=verdict)
         highest = max(verdicts[:count])
-        assert node.table.verdict[node.slot()] == highest
-        assert node.view().alive == (was_alive or highest % 2 == 1)
+        assert node.get_member(STRANGER).verdict == highest
+        assert node.get_member(STRANGER).is_alive == (was_alive or highest % 2 == 1)
 
 
 def test_verdict_belongs_to_one_generation() -> None:
-    node = StateDriver(uses_monitors=True)
-    node.apply(A, {"STATUS": "NORMAL"}, verdict=3)
-    node.apply(A, {"STATUS": "NORMAL"}, generation=GENERATION + 2)
-    node.apply(A, {"STATUS": "NORMAL"}, verdict=5)
-    assert (node.table.verdict[node.slot()], node.view().liveness) == (0, Liveness.UNKNOWN)
+    node = ScriptedNode(0)
+    node.apply(STRANGER, verdict=3)
+    node.apply(STRANGER, generation=GENERATION + 2)
+    node.apply(STRANGER, verdict=5)
+    assert (node.get_member(STRANGER).verdict, node.get_liveness(STRANGER)) == (0, Liveness.UNKNOWN)
 
 
 def test_admission_does_not_revive_a_stopped_generation() -> None:
-    node = StateDriver(uses_monitors=True)
-    node.apply(A, {"STATUS": "shutdown,true"}, verdict=3)
-    assert node.view().liveness is Liveness.DOWN
-
-
-def test_node_without_monitors_relays_a_verdict_but_does_not_follow_it() -> None:
-    node = StateDriver()
-    node.apply(A, {"STATUS": "NORMAL"}, verdict=1)
-    assert (node.export().verdict, node.view().liveness) == (1, Liveness.UNKNOWN)
+    node = ScriptedNode(0)
+    node.apply(STRANGER, {"STATUS": "shutdown,true"}, verdict=3)
+    assert node.get_liveness(STRANGER) is Liveness.DOWN
 
 
 # -- repair by digests -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("form", ["plain", "compact"])
-def test_digests_repair_a_missed_conviction_and_a_missed_readmission(form: str) -> None:
-    cluster = Cluster(0, uses_monitors=True)
-    for number in range(10):
-        cluster.add(f"10.0.0.{number}:7000", values={"CAPABILITIES": f"plain,{form}"})
-    cluster.run(70 if form == "compact" else 12)
-    cluster.effects.clear()
-    cluster.run(5)
-    assert {
-        effect.label for effect in cluster.effects if isinstance(effect, Count) and "exchanges_total" in effect.name
-    } == {form}
+def test_digests_repair_a_missed_conviction_and_a_missed_readmission() -> None:
+    cluster = make_monitored_cluster(10)
     cluster.dropped_request_types.add(Rumour)
     cluster.isolate(VICTIM)
     cluster.run(15)
@@ -98,11 +84,11 @@ def test_digests_repair_a_missed_conviction_and_a_missed_readmission(form: str) 
     assert (cluster.get_liveness(VICTIM), get_verdicts(cluster, VICTIM)) == ({"alive"}, {3})
 
 
-def test_ack_returns_a_higher_verdict_although_the_heartbeats_are_equal(cluster: Cluster) -> None:
+def test_ack_returns_a_higher_verdict_although_the_versions_are_equal(cluster: Cluster) -> None:
     syn = forge_syn(cluster, cluster.engines[MEMBER].state.sender, 0)
     ack = next(effect.reply for effect in cluster.dispatch(SEED, RequestReceived(syn)) if isinstance(effect, SendReply))
     assert isinstance(ack, GossipDigestAck)
-    assert (ack.heartbeats.endpoints, ack.heartbeats.verdicts.tolist()) == ((VICTIM,), [1])
+    assert [(state.endpoint, state.verdict) for state in ack.states] == [(VICTIM, 1)]
 
 
 def test_newcomer_learns_verdicts_without_probing_the_members() -> None:
@@ -131,14 +117,13 @@ def cluster(healthy_cluster: Cluster) -> Cluster:
 
 
 def forge_verdict(cluster: Cluster, verdict: int) -> EndpointState:
-    state = cluster.engines[VICTIM].state
-    return replace(state.table.build_state(state.local_slot, 0), verdict=verdict)
+    return replace(cluster.engines[VICTIM].state.table.local.build_state(), verdict=verdict)
 
 
 def forge_syn(cluster: Cluster, sender: Sender, verdict: int) -> GossipDigestSyn:
-    digests = cluster.engines[SEED].state.table.build_digests()
-    digests.verdicts[digests.endpoints.index(VICTIM)] = verdict
-    return GossipDigestSyn(sender, cluster.now.wall_ms, digests)
+    digests = [member.build_digest() for member in cluster.engines[SEED].state.table]
+    digests = [digest._replace(verdict=verdict) if digest.endpoint == VICTIM else digest for digest in digests]
+    return GossipDigestSyn(sender, cluster.now.wall_ms, buckets=ALL_BUCKETS, digests=tuple(digests))
 
 
 def forge_rumour(cluster: Cluster, sender: Sender, verdict: int) -> Rumour:
@@ -148,7 +133,6 @@ def forge_rumour(cluster: Cluster, sender: Sender, verdict: int) -> Rumour:
 
 Forgery = Callable[[Cluster, Sender, int], Request]
 FORGERIES: list[Forgery] = [
-    forge_syn,
     forge_rumour,
     lambda cluster, sender, verdict: GossipDigestAck2(sender, (forge_verdict(cluster, verdict),)),
 ]
@@ -177,6 +161,19 @@ def test_conviction_forged_by_a_member_is_outbid_within_seconds(cluster: Cluster
         cluster.dispatch(target, RequestReceived(request))
     cluster.run(3)
     assert (cluster.get_liveness(VICTIM), get_verdicts(cluster, VICTIM)) == ({"alive"}, {verdict + 1})
+
+
+def test_verdict_in_a_digest_is_only_requested(cluster: Cluster) -> None:
+    cluster.dispatch(SEED, RequestReceived(forge_syn(cluster, cluster.engines[MEMBER].state.sender, 2)))
+    assert get_verdicts(cluster, VICTIM) == {1}
+
+
+@pytest.mark.parametrize(("interval_ms", "age_seconds"), [(1000, 100), (250, 0), (2000, -86_400)])
+def test_counter_up_to_two_days_ahead_is_plausible(interval_ms: int, age_seconds: int) -> None:
+    table, last = ScriptedNode(0).table, (age_seconds + 2 * GENERATION_AHEAD_SECONDS_MAX) * 1000 // interval_ms
+    generation = int(table.now.wall) - age_seconds
+    results = [table.is_plausible(generation, interval_ms, counter) for counter in (1, last, last + 1, 2**62)]
+    assert results == [True, True, False, False]
 
 
 def invent_endpoint(cluster: Cluster, verdict: int) -> EndpointState:
@@ -208,44 +205,40 @@ def test_endpoint_that_a_member_admits_falsely_is_convicted(cluster: Cluster) ->
 # -- flap damping ------------------------------------------------------------------------------------------------------
 
 
-def flap(node: StateDriver, *, fails_after: int | None = None) -> int:
-    """Convict `A`, and return the number of seconds for which it must then reply until it is readmitted."""
-    node.state.convict(node.slot(), ())
+def flap(node: ScriptedNode, *, fails_after: int | None = None) -> int:
+    """Convict the first peer, and return the number of seconds for which it must then reply until it is readmitted."""
+    member = node.get_member(node.peers[0])
+    node.convict(member.endpoint)
     for seconds in range(200):
-        node.state.mark_probe_sent(node.slot())
         if seconds == fails_after:
-            node.state.handle_probe_failure(node.slot(), GENERATION)
-        elif node.reply() and node.view().alive:
+            node.state.peers.record_probe_failure(member)
+        else:
+            node.state.peers.record_probe_reply(member, 0)
+        if member.is_alive:
             return seconds
         node.advance(1)
     raise AssertionError("the member was not readmitted")
 
 
-def make_node() -> StateDriver:
-    node = StateDriver(uses_monitors=True)
-    node.add_member()
-    node.add_member("10.0.0.99:7000")  # Only a majority imposes a probation.
-    return node
-
-
 def test_probation_grows_with_each_recent_conviction() -> None:
-    node = make_node()
+    node = ScriptedNode(2)
     assert [flap(node) for _ in range(5)] == [0, 8, 32, 120, 120]
     node.advance(FLAP_MEMORY_INTERVALS)
     assert [flap(node) for _ in range(2)] == [0, 8]
 
 
 def test_failed_probe_restarts_the_probation() -> None:
-    node = make_node()
+    node = ScriptedNode(2)
     assert [flap(node), flap(node, fails_after=5)] == [0, 6 + 8]
 
 
 def test_restart_ends_the_probation() -> None:
-    node = make_node()
+    node = ScriptedNode(2)
     flap(node)
-    node.state.convict(node.slot(), ())
-    node.add_member(generation=GENERATION + 2)
-    assert node.view().alive
+    node.convict(node.peers[0])
+    node.apply(node.peers[0], generation=GENERATION + 2)
+    node.state.peers.record_probe_reply(node.get_member(node.peers[0]), 0)
+    assert node.get_liveness(node.peers[0]) is Liveness.ALIVE
 
 
 def test_cluster_readmits_a_flapping_member_after_its_probation(cluster: Cluster) -> None:

@@ -47,7 +47,6 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 # -- a single bridge --------------------------------------------------------------------------------------------------
 
 
-@NOT_FIXED
 @pytest.mark.parametrize(
     ("size", "bridge_index", "seconds"),
     [
@@ -223,7 +222,6 @@ async def test_script_that_runs_repeatedly_within_a_second_does_not_warn_about_t
 # -- a firewall that forgets its connections --------------------------------------------------------------------------
 
 
-@NOT_FIXED
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 async def test_firewall_that_forgets_its_connections_causes_no_conviction(size: int) -> None:
