@@ -53,6 +53,11 @@ class Investigation:
         """Whether the first probe has been sent."""
         return self.probing_since < math.inf
 
+    @property
+    def has_reconnected(self) -> bool:
+        """Whether a probe has been sent over a new connection."""
+        return self.reconnected_at < math.inf
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlownessEvidence:

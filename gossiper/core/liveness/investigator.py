@@ -12,7 +12,6 @@ These invariants hold:
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 from gossiper.core.effects import Disconnect, Effect, Send
@@ -132,7 +131,7 @@ class Investigator:
 
     def _has_timed_out(self, member: Member, investigation: Investigation) -> bool:
         timeouts = self._timeouts
-        if investigation.reconnected_at == math.inf:
+        if not investigation.has_reconnected:
             return False
         timeout_seconds = timeouts.get_vote_timeout(member, investigation)
         return (
@@ -218,27 +217,39 @@ class Investigator:
 
     def _send_probes(self) -> list[Effect]:
         effects: list[Effect] = []
-        # First probes go before repeated ones, because no investigation advances without one.
-        for member, investigation in sorted(
-            self._investigations.items(), key=lambda item: (item[1].has_probed, item[1].probe_at)
-        ):
+        for member, investigation in sorted(self._investigations.items(), key=lambda item: _get_priority(item[1])):
             if self._probes.capacity > 0:
                 effects += self._probe(member, investigation)
         return effects
 
     def _probe(self, member: Member, investigation: Investigation) -> list[Effect]:
         now = self._state.now.monotonic
-        if investigation.has_probed and investigation.reconnected_at == math.inf:
+        if investigation.has_probed and not investigation.has_reconnected:
             # A firewall that has forgotten a connection drops its packets, and the probe waits there in vain.
-            seconds = SILENT_FRACTION * self._timeouts.get_vote_timeout(member, investigation)
+            seconds = self._get_connect_timeout(member, investigation)
             if self._timeouts.has_lasted(investigation.probing_since, seconds):
-                investigation.reconnected_at = now
-                self._timeouts.wake_in(seconds)
-                return [Disconnect(member.endpoint), self._probes.send(member)]
+                return self._probe_over_new_connection(member, investigation)
         if not self._timeouts.is_due(investigation.probe_at) or self._probes.is_in_flight(member):
             return []
-        if not investigation.has_probed:
-            investigation.probing_since = now
-            silent_seconds = SILENT_FRACTION * self._timeouts.late_seconds
-            self._timeouts.wake_in(min(RETRY_INTERVALS * self._interval_seconds, silent_seconds))
+        if investigation.has_probed:
+            return [self._probes.send(member)]
+        investigation.probing_since = now
+        silent_seconds = SILENT_FRACTION * self._timeouts.late_seconds
+        self._timeouts.wake_in(min(RETRY_INTERVALS * self._interval_seconds, silent_seconds))
+        # Most members have no connection worth trying. Two probes for each would double the time after a mass failure.
+        if now - member.replied_at > self._timeouts.memory_seconds:
+            return self._probe_over_new_connection(member, investigation)
         return [self._probes.send(member)]
+
+    def _probe_over_new_connection(self, member: Member, investigation: Investigation) -> list[Effect]:
+        investigation.reconnected_at = self._state.now.monotonic
+        self._timeouts.wake_in(self._get_connect_timeout(member, investigation))
+        return [Disconnect(member.endpoint), self._probes.send(member)]
+
+    def _get_connect_timeout(self, member: Member, investigation: Investigation) -> float:
+        return SILENT_FRACTION * self._timeouts.get_vote_timeout(member, investigation)
+
+
+def _get_priority(investigation: Investigation) -> tuple[bool, bool, float]:
+    """Return a sort key that puts the probes that a vote requires before those that are only repeated."""
+    return investigation.has_probed, investigation.has_reconnected, investigation.probe_at

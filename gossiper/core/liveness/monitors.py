@@ -224,7 +224,7 @@ class Monitors(FailureDetection):
         """Record the reply, and report it to the nodes that asked."""
         investigation, watch = self._investigations.get(member), self._timeouts.find_watch(member)
         effects = self._handle_reply(member, reply)
-        if investigation is not None and watch is not None and investigation.reconnected_at < math.inf:
+        if investigation is not None and watch is not None and investigation.has_reconnected:
             # The stream is on the old connection, which may be dead.
             effects += watch.close() + watch.open(self._state.sender, self._state.now.monotonic)
         return effects
