@@ -15,6 +15,7 @@ Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from enum import Enum, auto
 from types import MappingProxyType
@@ -35,6 +36,9 @@ PROBATION_INTERVALS: Final = (0, 8, 32, 120)
 FLAP_MEMORY_INTERVALS: Final = 600
 #: The number of intervals for which a new heartbeat or a call shows that a member is running.
 RUNNING_INTERVALS: Final = 10
+#: With monitors, a heartbeat spreads at the idle rate of exchanges. It takes up to this many intervals longer each time
+#: that the size of the cluster doubles.
+SPREAD_INTERVALS_PER_DOUBLING: Final = 6
 #: The number of intervals for which a new generation counts as running, although nobody has reached it yet.
 DISCOVERY_INTERVALS: Final = 3
 
@@ -263,8 +267,15 @@ class PeerLiveness:
             return NEVER
         # What a member sent just before it died proves nothing.
         if member.running_at > max(member.known_since, member.down_at) + member.interval_seconds:
-            return member.running_at + to_wait_seconds(RUNNING_INTERVALS, member.interval_seconds)
+            return member.running_at + to_wait_seconds(self._count_running_intervals(), member.interval_seconds)
         return self.get_unjudged_until(member)
+
+    def _count_running_intervals(self) -> int:
+        # A member that nobody reaches must not appear to have ended while its next heartbeat is still spreading. An
+        # operator could then remove it.
+        if not self._table.has_verdicts:
+            return RUNNING_INTERVALS
+        return max(RUNNING_INTERVALS, round(SPREAD_INTERVALS_PER_DOUBLING * math.log2(len(self.live) + 1)))
 
     def get_unjudged_until(self, member: Member) -> float:
         """Return the monotonic time until which a new generation gets the benefit of the doubt."""
