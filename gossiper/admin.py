@@ -187,7 +187,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def GetClusterView(self, _: admin_pb2.GetClusterViewRequest) -> admin_pb2.GetClusterViewResponse:  # noqa: N802 - generated name, as all below
         """Return this node's view of all endpoints."""
         runner = self._runner
-        evidence_ages = runner.access.read(lambda: compute_evidence_ages(runner.engine.state, runner.clock()))
+        evidence_ages = runner.access.read(lambda: compute_evidence_ages(runner.engine, runner.clock()))
         members = sorted(self._node.members(), key=lambda view: view.endpoint)
         return admin_pb2.GetClusterViewResponse(
             cluster_name=self._node.config.cluster_name,

@@ -24,7 +24,8 @@ class EndpointView:
         endpoint: The advertised ``host:port`` address.
         generation: The number that identifies this run of the node, normally its start time in seconds since the Unix
             epoch. It is 0 if the endpoint is only known from an earlier run of the local node.
-        heartbeat: The latest known heartbeat, which counts gossip intervals since the generation started.
+        heartbeat: The latest known heartbeat, which counts gossip intervals since the generation started. With
+            monitors, that of a live member is current only on the node that watches it.
         states_version: The version up to which all application states are known.
         interval_ms: The endpoint's gossip interval, in milliseconds.
         liveness: The liveness of the endpoint according to the local node.

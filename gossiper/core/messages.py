@@ -300,7 +300,8 @@ class Opinion:
             all. If ``liveness`` is UNKNOWN and ``heartbeat`` is 0, the peer has forgotten the endpoint and rejects its
             states up to this generation.
         heartbeat: The latest heartbeat that the peer knows.
-        silence_seconds: The time since the last heartbeat or probe reply from any source, or None if there was none.
+        silence_seconds: The time since the last heartbeat, call or reply. It is None if there was none, or if the
+            endpoint's monitors have reached it long after that.
         direct_silence_seconds: The time since the endpoint last replied to the peer directly, or None if it never did.
         monitoring: Whether the peer is a monitor of the endpoint, so that its vote counts.
         suspecting: Whether the peer suspects the endpoint because it gets no reply.

@@ -13,6 +13,7 @@ from gossiper.core.application_states import GONE_EXPIRE_SECONDS, GONE_STATUSES,
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.engine import GossipEngine
 from gossiper.core.liveness.detection import Ballot
+from gossiper.core.liveness.opinions import is_outdated
 from gossiper.core.member import NEVER, LivenessState, Member
 from gossiper.core.messages import Liveness, Opinion
 from gossiper.core.state import ClusterState
@@ -145,6 +146,9 @@ class _Collector:
         member, view, reason = self.member, self.view, self.reason
         is_monitored = reason in {Reason.RESPONSIVE, Reason.SUSPECTED, Reason.THIS_NODE}
         ballot = self.detection.get_ballot(member) if is_monitored else Ballot()
+        received_at, generated_at = member.heartbeat_at, min(member.running_at, member.heartbeat_at)
+        if is_outdated(self.state, self.detection, member, generated_at):
+            received_at = generated_at = NEVER
         return Explanation(
             endpoint=self.endpoint,
             observer=self.engine.config.endpoint,
@@ -160,8 +164,8 @@ class _Collector:
             host_id=self._get_host_id(),
             removed_by=self._get_removed_by(),
             reply_age_seconds=self._get_age(member.replied_at),
-            heartbeat_received_age_seconds=self._get_age(member.heartbeat_at),
-            heartbeat_generated_age_seconds=self._get_age(min(member.running_at, member.heartbeat_at)),
+            heartbeat_received_age_seconds=self._get_age(received_at),
+            heartbeat_generated_age_seconds=self._get_age(generated_at),
             heartbeat_source=member.heartbeat_source or None,
             level=self._get_suspicion_level(),
             health=self._get_health(),

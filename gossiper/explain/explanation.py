@@ -135,8 +135,9 @@ class Explanation:
         reply_age_seconds: The time since the endpoint last replied to a probe from the observer, or pushed a
             heartbeat to it.
         heartbeat_received_age_seconds: The time since the endpoint's latest heartbeat arrived at the observer.
-        heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat. Gossiped heartbeats are
-            normally 5 to 40 intervals old in an idle cluster.
+        heartbeat_generated_age_seconds: The time since the endpoint generated that heartbeat. With monitors, only the
+            watcher of a live member receives its heartbeats. Both ages are None if its monitors have reached it long
+            after the heartbeat that the observer has.
         heartbeat_source: The node that delivered that heartbeat.
         level: The endpoint's phi value and its threshold, or None if the observer does not measure its silence. With
             monitors, it measures only the member that it watches and those that it investigates.

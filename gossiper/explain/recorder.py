@@ -109,8 +109,8 @@ class SilenceCurve(NamedTuple):
 class Recorder:
     """Records the recent liveness history that one node has observed.
 
-    With monitors, it keeps silence curves only for the few members that the node watches or investigates. The gossiped
-    heartbeats of the others are normally many intervals old, so their age is not a silence.
+    With monitors, it keeps silence curves only for the few members that the node watches or investigates. It does not
+    receive the heartbeats of the others.
     """
 
     def __init__(self, engine: GossipEngine) -> None:

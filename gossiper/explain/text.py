@@ -83,6 +83,7 @@ _DIAGNOSIS_BY_ERROR: Final = {
     ": ": ("cannot connect: {}", "Check its host and the network."),
     "": _NO_RESPONSE_DIAGNOSIS,
 }
+_GONE_REASONS: Final = {Reason.LEFT, Reason.REMOVED}
 _REMOVABLE_REASONS: Final = {Reason.CONVICTED, Reason.NEVER_ANSWERED, Reason.SHUT_DOWN, Reason.SAVED_PEER_ONLY}
 _CHANGE_LABELS: Final = {"alive": "up", "dead": "down", "trusted": "no longer suspected"}
 
@@ -141,7 +142,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
     if (
         explanation.gossip_disabled_seconds is not None
         and explanation.liveness
-        and explanation.reason not in {Reason.LEFT, Reason.REMOVED}
+        and explanation.reason not in _GONE_REASONS
     ):
         age_text = _format_age(explanation.gossip_disabled_seconds)
         return (
@@ -294,11 +295,11 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
         yield "Since", f"{since:%Y-%m-%d %H:%M:%S UTC}, {_format_age(explanation.since_seconds)}"
     if explanation.not_serving is not None and explanation.liveness in {Liveness.ALIVE, Liveness.SUSPECT}:
         yield "Not serving", explanation.not_serving
-    ages = [
-        age for age in (explanation.reply_age_seconds, explanation.heartbeat_generated_age_seconds) if age is not None
-    ]
-    if ages and explanation.reason not in {Reason.REMOVED, Reason.LEFT} and not _is_left_to_monitors(explanation):
-        yield "Last seen", _format_age(min(ages))
+    # Without a current heartbeat, an old reply only shows that this node has had no reason to call.
+    heartbeat_age, has_departed = explanation.heartbeat_generated_age_seconds, explanation.reason in _GONE_REASONS
+    if heartbeat_age is not None and not has_departed and not _is_left_to_monitors(explanation):
+        reply_age = math.inf if explanation.reply_age_seconds is None else explanation.reply_age_seconds
+        yield "Last seen", _format_age(min(heartbeat_age, reply_age))
     if len(explanation.changes) > 1:
         changes = explanation.changes[-LIST_ITEMS_MAX:]
         yield (
@@ -322,7 +323,7 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
 
 def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[str, str]]:
     """Yield the (label, value) rows that describe protocol details."""
-    if explanation.reason in {Reason.REMOVED, Reason.LEFT}:
+    if explanation.reason in _GONE_REASONS:
         return
     if explanation.live_probe is not None:
         yield (
@@ -445,7 +446,7 @@ def _format_opinion(opinion: Opinion) -> str:
         return opinion.peer
     if reply_age is not None and reply_age < heartbeat_age + _FRESH_SECONDS:
         return f"{opinion.peer} (last reply {_format_age(reply_age)})"
-    return f"{opinion.peer} (last heartbeat {_format_age(heartbeat_age)})"
+    return f"{opinion.peer} (last seen {_format_age(heartbeat_age)})"
 
 
 # -- formatting helpers ------------------------------------------------------------------------------------------------

@@ -19,9 +19,9 @@ from gossiper.core.events import (
     StateChanged,
 )
 from gossiper.core.liveness.detection import Silence
+from gossiper.core.liveness.opinions import is_outdated
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, UserEvent
-from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
@@ -96,10 +96,14 @@ class LeaveReport:
     uninformed_peers: tuple[str, ...]
 
 
-def compute_evidence_ages(state: ClusterState, now: Now) -> dict[str, float]:
-    """Return the seconds since each endpoint's last heartbeat or probe reply, omitting endpoints that have none."""
-    times = {member.endpoint: max(member.heartbeat_at, member.replied_at) for member in state.table}
-    return {endpoint: now.monotonic - time for endpoint, time in times.items() if time > NEVER}
+def compute_evidence_ages(engine: GossipEngine, now: Now) -> dict[str, float]:
+    """Return the seconds since each endpoint's last heartbeat or reply, omitting those that are absent or outdated."""
+    ages = {}
+    for member in engine.state.table:
+        time = max(member.heartbeat_at, member.replied_at)
+        if time > NEVER and not is_outdated(engine.state, engine.detection, member, time):
+            ages[member.endpoint] = now.monotonic - time
+    return ages
 
 
 def build_failure_detector_report(engine: GossipEngine, recorder: Recorder, now: Now) -> FailureDetectorReport:

@@ -107,8 +107,8 @@ class EndpointView(_message.Message):
     interval_ms: _builtins.int
     liveness: Global___Liveness.ValueType
     evidence_age_seconds: _builtins.float
-    """The time since the last heartbeat or probe reply. Negative if there has been none. Gossiped heartbeats spread
-    slowly in an idle cluster, so an age of many intervals does not indicate a problem.
+    """The time since the last heartbeat or probe reply. Negative if there has been none, or if the endpoint's
+    monitors have reached it long after that. Only the watcher of a live member receives its heartbeats.
     """
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateView]:

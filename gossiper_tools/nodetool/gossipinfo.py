@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     address_sort_key,
+    get_enum_name,
     message_to_dict,
 )
 from peerkit.logs import escape_unprintable, format_rfc3339
@@ -27,6 +28,8 @@ _STATE_ORDER: Final = (
     "RPC_READY",
     "INTERNAL_ADDRESS_AND_PORT",
 )
+#: The number of intervals by which a heartbeat must lag before the output explains that.
+OUTDATED_INTERVALS: Final = 10
 
 
 def format_gossipinfo(view: GetClusterViewResponse) -> str:
@@ -41,7 +44,20 @@ def format_gossipinfo(view: GetClusterViewResponse) -> str:
         for state in sorted(endpoint.states, key=lambda state: _state_sort_key(state.key)):
             value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
             lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
+    if _has_outdated_heartbeats(view):
+        lines += ["", "Note: with monitors, the heartbeat of a live member advances only on the node that watches it."]
     return "\n".join(lines) + "\n"
+
+
+def _has_outdated_heartbeats(view: GetClusterViewResponse) -> bool:
+    """Return True if the heartbeats of the live members date from very different times."""
+    members = [endpoint for endpoint in view.endpoints if get_enum_name(endpoint, "liveness") == "up"]
+    times_ms = [1000 * member.generation + member.heartbeat * member.interval_ms for member in members]
+    latest_ms = max(times_ms, default=0)
+    return any(
+        latest_ms - time_ms > OUTDATED_INTERVALS * member.interval_ms
+        for member, time_ms in zip(members, times_ms, strict=True)
+    )
 
 
 def _state_sort_key(key: str) -> tuple[int, str]:

@@ -173,7 +173,7 @@ def test_host_id_prefix_identifies_a_node() -> None:
         code, details = await call_and_get_error(admin, "Remove", host_id="")
         assert (code, "empty" in details) == (INVALID, True)
         with pytest.raises(ValueError, match=r"\b3\b"):
-            nodes[0]._runner.engine.state.expand_host_id("")
+            nodes[0]._runner.engine.state.hosts.expand("")
         removed = await call(admin, "Remove", host_id=prefix.upper())
         assert (removed.host_id, removed.endpoint) == (nodes[2].host_id, nodes[2].endpoint)
 

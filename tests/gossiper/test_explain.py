@@ -18,6 +18,8 @@ from gossiper.core.effects import (
     ShutdownRequested,
     TimerDue,
 )
+from gossiper.core.liveness.monitors import UNKNOWN_INTERVALS
+from gossiper.core.liveness.opinions import build_opinion
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,
@@ -34,7 +36,7 @@ from gossiper.explain.collector import add_remote_results, explain, resolve_endp
 from gossiper.explain.explanation import Explanation, ProbeResult, Reason
 from gossiper.explain.recorder import ENDPOINTS_MAX, RECORDS_MAX, History, HistoryRecord
 from gossiper.explain.text import WIDTH_MAX, WIDTH_MIN, format_duration, format_explanation, format_sparkline
-from gossiper.member.reports import build_failure_detector_report
+from gossiper.member.reports import build_failure_detector_report, compute_evidence_ages
 from gossiper.testing import MemoryCluster, RunVirtual
 
 pytest_plugins = ["gossiper.testing.plugin"]
@@ -223,18 +225,44 @@ def test_forged_conviction_is_refuted_and_counts_as_one_flap() -> None:
 
 
 @pytest.mark.slow
-def test_old_gossiped_heartbeats_are_not_reported_as_silence() -> None:
+def test_old_heartbeats_are_not_reported_as_silence() -> None:
     cluster = make_settled_cluster(16)
     cluster.run(40)
     explanations = [explain_endpoint(cluster, endpoint) for endpoint in cluster.engines.keys() - {A, C}]
     unwatched = [explanation for explanation in explanations if find_watcher(cluster, explanation.endpoint) != A]
-    assert max(explanation.heartbeat_generated_age_seconds or 0 for explanation in unwatched) > 5
+    assert {explanation.heartbeat_generated_age_seconds for explanation in unwatched} == {None}
     for explanation in unwatched:
         assert get_verdict(explanation).endswith("is UP: its monitors reach it.")
         assert parse_rows(explanation).keys() == {"Since", "Monitors"}
     assert len(cluster.recorders[A].curves) == 1
     with_failed_probe = replace(unwatched[0], live_probe=ProbeResult(False, "deadline"))
     assert "did not reply to this node" in get_verdict(with_failed_probe)
+
+
+def test_member_that_fails_with_its_watcher_is_not_reported_as_silent_for_long() -> None:
+    cluster = make_settled_cluster(12)
+    cluster.run(60)
+    del cluster.engines[find_watcher(cluster)], cluster.engines[C]
+    for _ in range(12):
+        cluster.run(1)
+        for observer, engine in cluster.engines.items():
+            opinion = build_opinion(engine.state, engine.detection, C)
+            assert (opinion.silence_seconds or 0) < 45
+            assert compute_evidence_ages(engine, cluster.now).get(C, 0) < 45
+            rows = parse_rows(explain_endpoint(cluster, C, observer))
+            for label in rows.keys() & {"Last seen", "Last heartbeat"}:
+                assert rows[label].startswith("just now") or float(rows[label].partition(" s ago")[0]) < 45
+    assert cluster.get_liveness(C) == {"down"}
+
+
+@pytest.mark.slow
+def test_unreachable_member_of_a_larger_cluster_never_appears_to_have_ended() -> None:
+    cluster = make_settled_cluster(24)
+    cluster.refused_links |= {(other, C) for other in cluster.engines}
+    cluster.run(45)
+    for _ in range(40):
+        cluster.run(1)
+        assert {explain_endpoint(cluster, C, observer).reason for observer in cluster.engines} == {Reason.UNREACHABLE}
 
 
 @pytest.mark.slow
@@ -395,7 +423,7 @@ def test_endpoints_that_never_replied_are_explained() -> None:
     assert explain_endpoint(cluster, B).reason is Reason.UNCONFIRMED
     assert "is not confirmed" in get_verdict(explain_endpoint(cluster, B))
     del cluster.engines[B]
-    cluster.run(30)
+    cluster.run(UNKNOWN_INTERVALS + 1)
     assert explain_endpoint(cluster, B).reason is Reason.NEVER_ANSWERED
 
 
@@ -445,7 +473,7 @@ def test_peer_opinions_are_grouped_by_liveness() -> None:
         )
     )
     assert text["Live probe"] == "no reply (unavailable: refused)"
-    assert text["UP"] == f"{B} (last reply 0.4 s ago), {D} (last heartbeat 1.2 s ago), {A}"
+    assert text["UP"] == f"{B} (last reply 0.4 s ago), {D} (last seen 1.2 s ago), {A}"
     assert text["DOWN"] == f"{E} (last reply 31 s ago)"
     assert text["never seen"] == "10.0.0.5:7000"
     assert text["forgotten"] == "10.0.0.9:7000"

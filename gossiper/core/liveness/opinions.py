@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from gossiper.core.liveness.detection import FailureDetection
-from gossiper.core.member import NEVER
+from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.core.state import ClusterState
 
 #: The number of suspicion timeouts for which a member is listed as unresponsive after this node's last failed probe.
 UNRESPONSIVE_TIMEOUTS: Final = 2
+#: The number of suspicion timeouts for which monitors may keep a silent member up, because it seems to be slow.
+OUTDATED_TIMEOUTS: Final = 7
 
 
 def build_view_reply(state: ClusterState, detection: FailureDetection, request: ViewRequest) -> ViewReply:
@@ -18,6 +20,22 @@ def build_view_reply(state: ClusterState, detection: FailureDetection, request: 
     if request.endpoint:
         return ViewReply(state.sender, opinion=build_opinion(state, detection, request.endpoint))
     return ViewReply(state.sender, not_alive=tuple(find_non_live_members(state, detection).items()))
+
+
+def is_outdated(state: ClusterState, detection: FailureDetection, member: Member, seen_at: float) -> bool:
+    """Return True if the monitors of a peer still reached it long after this node saw it at the time ``seen_at``.
+
+    Only its watcher receives the heartbeats of an admitted member. Elsewhere, their age must not pass for a silence.
+    """
+    if not member.verdict or member.is_stopped or member is state.table.local:
+        return False
+    if member.is_alive:
+        alive_until = state.now.monotonic
+    elif member.was_alive:
+        alive_until = member.down_at
+    else:
+        alive_until = state.now.monotonic - (state.now.wall - member.convicted_seconds)
+    return alive_until - seen_at > OUTDATED_TIMEOUTS * detection.base_timeout_seconds
 
 
 def build_opinion(state: ClusterState, detection: FailureDetection, endpoint: str) -> Opinion:
@@ -32,12 +50,13 @@ def build_opinion(state: ClusterState, detection: FailureDetection, endpoint: st
             return 0.0
         return None if time == NEVER else max(0.0, now - time)
 
+    is_age_unknown = is_outdated(state, detection, member, member.running_at)
     return Opinion(
         state.endpoint,
         member.liveness,
         generation=member.generation,
         heartbeat=member.heartbeat,
-        silence_seconds=measure_age(member.running_at),
+        silence_seconds=None if is_age_unknown else measure_age(member.running_at),
         direct_silence_seconds=measure_age(member.replied_at),
         monitoring=member.is_alive and state.endpoint in detection.get_ballot(member).monitors,
         suspecting=member.liveness is Liveness.SUSPECT,

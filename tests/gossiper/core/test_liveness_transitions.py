@@ -14,6 +14,7 @@ import gossiper
 from gossiper.core.effects import ShutdownRequested
 from gossiper.core.liveness import peers
 from gossiper.core.liveness.peers import TRANSITIONS, PeerLiveness, Trigger
+from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.member import LivenessState, Member
 from gossiper.core.messages import EchoRequest, Suspicion, WatchRequest
 
@@ -42,6 +43,13 @@ def interrupt_probation(cluster: Cluster) -> None:
 def lose_votes(cluster: Cluster) -> None:
     cluster.dropped_request_types.add(Suspicion)
     cut_off(cluster, 8, 0)
+
+
+def refuse_calls(cluster: Cluster) -> None:
+    """Make the monitors suspect a member that can still call them."""
+    cluster.dropped_request_types.add(Suspicion)
+    cluster.refused_links |= {(other, B) for other in cluster.engines}
+    cluster.run(WATCH_HEARTBEATS + 2)
 
 
 def recover_from_suspicion(cluster: Cluster) -> None:
@@ -82,6 +90,7 @@ def die_before_admission(cluster: Cluster) -> None:
 
 def shut_down(cluster: Cluster) -> None:
     cluster.dispatch(B, ShutdownRequested())
+    cluster.advance_time(0.2)
 
 
 #: The schedules of faults, each for a healthy cluster with monitors.
@@ -89,7 +98,7 @@ SCHEDULES: list[list[Callable[[Cluster], None]]] = [
     [interrupt_probation, shut_down],
     [flap, shut_down],
     [recover_from_suspicion, shut_down],
-    [lose_votes, shut_down],
+    [refuse_calls, shut_down],
     [stop_while_suspecting],
     [stop_while_probing, shut_down],
     [join_after_conviction],
@@ -126,7 +135,8 @@ def list_written_attributes(path: Path) -> set[str]:
                 names.add(node.attr)
         elif isinstance(node, ast.Call) and ast.unparse(node.func) == "Member":
             names.update(keyword.arg or "" for keyword in node.keywords)
-    return names
+    # Other classes have an attribute of that name too.
+    return names if "LivenessState" in path.read_text() else names - {"state"}
 
 
 def test_only_the_state_machine_assigns_the_liveness_fields() -> None:

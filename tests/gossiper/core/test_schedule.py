@@ -171,7 +171,7 @@ def test_delay_between_polls_grows_with_the_cluster() -> None:
     small, large = (
         [later - time for time, later in pairwise(Newcomer(3, size).list_poll_times())] for size in (30, 400)
     )
-    assert 0.1 <= min(small) <= max(small) < 1 <= min(large)
+    assert 0.1 <= min(small) <= max(small) < 2 <= min(large)
 
 
 def test_newcomer_stops_polling_a_peer_that_fails() -> None:

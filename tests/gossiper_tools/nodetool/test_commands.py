@@ -472,6 +472,16 @@ async def test_why_reports_an_ambiguous_endpoint_as_a_usage_error(run: Run) -> N
 # --- gossipinfo, failuredetector, describecluster, info, netstats, replicas
 
 
+@pytest.mark.parametrize("is_alive", [True, False])
+async def test_gossipinfo_explains_an_old_heartbeat_of_a_live_member(run: Run, is_alive: bool) -> None:
+    view = make_cluster_view(make_endpoint_view("10.0.0.1:7000", 1), make_endpoint_view("10.0.0.2:7000", 2))
+    view.endpoints[0].heartbeat += 3600
+    if not is_alive:
+        view.endpoints[1].ClearField("liveness")
+    async with serve_admin(FakeGossip(view)) as port:
+        assert ("Note" in (await run("gossipinfo", port=port)).out) is is_alive
+
+
 async def test_gossipinfo(run: Run) -> None:
     view = make_cluster_view(
         make_endpoint_view("10.0.0.2:7000", 2, role="primary", ZONE="z"),
