@@ -16,7 +16,7 @@ from unittest import mock
 
 from benchmarks.states import admit_all
 from gossiper import AsyncGossiper, EndpointAlive, EndpointDead, EventsMissed, StateChanged
-from gossiper.core.dissemination.rumours import Rumours
+from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.versions import Now
 from gossiper.testing import MemoryCluster, MemoryNetwork, VirtualClock
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
@@ -36,7 +36,7 @@ def imitate_cassandra(variant: str) -> AbstractContextManager[object]:
     """Return a context in which the members of the variant ``Cassandra-style`` push no changes, as in Cassandra."""
     if variant != "Cassandra-style":
         return nullcontext()
-    return mock.patch.object(Rumours, "queue_changes", _ignore_changes)
+    return mock.patch.object(RumourQueue, "add_changes", _ignore_changes)
 
 
 class _Network(MemoryNetwork):

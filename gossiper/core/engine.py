@@ -36,9 +36,7 @@ from gossiper.core.application_states import (
     parse_status,
 )
 from gossiper.core.diagnostics import Diagnostics
-from gossiper.core.dissemination.handover import ABSENT_REASONS, Handover, Push
-from gossiper.core.dissemination.recipients import Recipients
-from gossiper.core.dissemination.rumours import FANOUT, TIMER_TOLERANCE_SECONDS, Rumours
+from gossiper.core.dissemination.rumours import ABSENT_REASONS, FANOUT, TIMER_TOLERANCE_SECONDS, Push, RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -190,11 +188,9 @@ class GossipEngine:
             self.detection = GossipedHeartbeats(self.state, self._probes, phi_threshold=config.phi_threshold)
         self.local = LocalEndpoint(self.state, config.interval_ms)
         self.state.restore_peers(config.saved_peers, config.join.host_id)
-        self._rumours = Rumours(self.state, self.state.overlay, health, quiet_keys=config.quiet_keys)
+        self.rumours = RumourQueue(self.state, health, rng, quiet_keys=config.quiet_keys)
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
-        self._recipients = Recipients(self.state, self.state.overlay, {}, interval_seconds, rng)
-        self.handover = Handover(self.state, self._recipients)
-        self.user_events = UserEvents(self.state, self._rumours, self.handover)
+        self.user_events = UserEvents(self.state, self.rumours)
         self.lifecycle = Lifecycle(self.state)
         self.owners = Owners(self.state, self.lifecycle)
         self.leadership = Leadership(self.state, self.local, self.lifecycle, rng, min_members=config.min_members)
@@ -280,8 +276,6 @@ class GossipEngine:
         self.owners.handle_events(changes)
         effects += self._diagnostics.handle_events(changes) if changes else []
         effects += self._spread_changes(event, changes)
-        if changes:
-            self._recipients.handle_events(changes)
         self._record_publishes(effects)
         effects += self._send_rumours()
         effects += self._report_rejections()
@@ -353,7 +347,7 @@ class GossipEngine:
             return []
         if not isinstance(event, LeaveRequested):
             skips_joins = is_poll or not self._may_watch()
-            self._rumours.queue_changes(changes, verdicts, source=source, received=rumour, skips_joins=skips_joins)
+            self.rumours.add_changes(changes, verdicts, source=source, received=rumour, skips_joins=skips_joins)
         return self.detection.handle_changes(verdicts)
 
     def _may_watch(self) -> bool:
@@ -367,7 +361,7 @@ class GossipEngine:
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Published):
-                self.handover.record_publish(effect.version)
+                self.rumours.record_publish(effect.version)
 
     def _report_rejections(self) -> list[Effect]:
         """Return the metrics for rejected message entries."""
@@ -478,19 +472,10 @@ class GossipEngine:
         now = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self._wake_at <= now:
             self._wake_at = math.inf
-        effects: list[Effect] = []
-        if self._rumours.due <= now and not self.stopped:
-            effects += self._rumours.send()
-            effects += [Count("gossiper_pushes_total", "", len(effects))] if effects else []
-        if self._rumours.dropped_count:
-            effects.append(Count("gossiper_rumours_dropped_total", "", self._rumours.dropped_count))
-            self._rumours.dropped_count = 0
-        self.handover.record_sends(effects)
-        if self.handover.due <= now:
-            effects += self.handover.step()
-        due = self.handover.due
+        effects = self.rumours.step()
+        due = self.rumours.due
         if not self.stopped:
-            due = min(due, self.detection.due, self._rumours.due, self.schedule.due)
+            due = min(due, self.detection.due, self.schedule.due)
             due = min(due, self.leadership.due, self.lifecycle.due)
         if due < self._wake_at:
             self._wake_at = due
@@ -511,7 +496,7 @@ class GossipEngine:
         match request:
             case GossipDigestSyn():
                 if request.sender.generation == STARTUP_GENERATION:
-                    self._recipients.record_newcomer(request.sender.endpoint)
+                    self.rumours.record_newcomer(request.sender.endpoint)
                 effects, has_updates = self._digests.handle_syn(request, self.health.score)
                 if has_updates:
                     self.schedule.record_difference()
@@ -564,7 +549,7 @@ class GossipEngine:
         peer, request, member = effect.peer, effect.request, self.state.table.get(effect.peer)
         if member is None or self._is_last_seed(peer):
             return effect
-        if isinstance(request, Rumour) and not request.states and peer in self._recipients.newcomers:
+        if isinstance(request, Rumour) and not request.states and peer in self.rumours.newcomers:
             return effect  # The table may still hold the previous node at this address.
         if isinstance(request, GossipDigestSyn) and not request.buckets.indexes and member.liveness is Liveness.ALIVE:
             return effect
@@ -656,7 +641,7 @@ class GossipEngine:
         return effects
 
     def _handle_receipt(self, peer: str, push: Push, receipt: Receipt) -> list[Effect]:
-        self.handover.handle_reply(peer, push)
+        self.rumours.record_reply(peer, push)
         member = self.state.table.get(peer)
         acked_version = 0 if member is None else member.acked_local_version
         effects: list[Effect] = (
@@ -691,7 +676,7 @@ class GossipEngine:
     def _handle_send_failure(self, event: SendFailed) -> list[Effect]:
         peer, request, reason = event.peer, event.request, event.reason
         if isinstance(request, Push):
-            self.handover.handle_send_failure(peer, request, reason)
+            self.rumours.record_failure(peer, request, reason)
         if reason in ABSENT_REASONS:
             self.schedule.silent_seeds.pop(peer, None)
         effects = self._diagnostics.record_failure(peer, request, reason)
@@ -753,7 +738,7 @@ class GossipEngine:
         return [Send(removal_state.endpoint, Removal(self.state.sender, removal_state))]
 
     def _shut_down(self) -> list[Effect]:
-        effects = [*self.detection.stop(), *self._rumours.flush()]
+        effects = [*self.detection.stop()]
         self.schedule.stop_polling()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
@@ -761,10 +746,8 @@ class GossipEngine:
             effects += self._announce()
         self.local.stopped = True
         self._record_publishes(effects)
-        self.handover.close(has_left=self.local.status == Status.LEFT)
-        self.handover.record_sends(effects)
         # Events go first, so that peers normally receive them before they learn that their sender has stopped.
-        return [*self.handover.step(), *effects]
+        return [*self.rumours.close(), *effects]
 
     def _build_local_state(self) -> EndpointState:
         return self.state.table.local.build_state()
@@ -775,7 +758,7 @@ class GossipEngine:
         # The monitors come first, because they would otherwise investigate this node's silence.
         monitors = self.detection.get_ballot(state.table.local).monitors
         count = min(len(state.peers.live), ANNOUNCE_PEERS_MAX) or FANOUT
-        return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self._recipients.rank())))[:count]]
+        return [Send(peer, farewell) for peer in list(dict.fromkeys((*monitors, *self.rumours.rank_peers())))[:count]]
 
     def _enable(self, generation: int) -> None:
         if not self.stopped:

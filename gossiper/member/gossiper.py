@@ -388,7 +388,7 @@ class AsyncGossiper(GossiperBase):
         """
         name, payload = arguments.check_text("name", name, PublishError), arguments.check_payload(payload)
         runner = self._runner
-        while runner.running and not runner.engine.stopped and not runner.engine.user_events.has_room:  # noqa: ASYNC110 - polls the engine
+        while runner.running and not runner.engine.stopped and not runner.engine.rumours.has_room:  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(BATCH_SECONDS)
         endpoint = self.endpoint if runner.running else ""
         runner.execute(Broadcast(UserEvent(endpoint, name, payload)))

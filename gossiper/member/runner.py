@@ -382,14 +382,14 @@ class ProtocolRunner:
         earlier_tasks = set(self._send_tasks)
         self.dispatch(ShutdownRequested())
         announcements = self._send_tasks - earlier_tasks
-        handover = self.engine.handover
+        rumours = self.engine.rumours
         with suppress(TimeoutError):
             async with asyncio.timeout(self.config.shutdown_grace_seconds):
                 if announcements:
                     await asyncio.wait(announcements)
-                while self.engine.stopped and not handover.is_idle:  # noqa: ASYNC110 - polls the engine
+                while self.engine.stopped and not rumours.is_empty:  # noqa: ASYNC110 - polls the engine
                     await asyncio.sleep(DELIVERY_POLL_SECONDS)
-        if self.engine.stopped and (losses := handover.finish()):
+        if self.engine.stopped and (losses := rumours.finish()):
             self._losses += losses
             logger.warning("undelivered: no peer acknowledged %s", " and ".join(losses))
 

@@ -1,14 +1,13 @@
-"""Rumours: updates that are pushed immediately and forwarded by each node the first time it receives them.
+"""The rumour queue: updates that each node pushes to its neighbors as soon as it learns of them.
 
-A node that learns of an update sends it to its neighbors in the overlay. Every member is the neighbor of several
-others, so the update reaches all of them within a few message delays. Digest exchanges repair any remaining gaps.
+Every member is the neighbor of several others, so an update reaches all of them within a few message delays. An entry
+stays queued until the neighbors have acknowledged it or it expires:
 
-Verdicts and changes of ``URGENT_KEYS``, such as STATUS, are always forwarded. For other values, the owner decides by
-key whether to start a rumour, and other nodes only forward what arrived as a rumour. An exchange with many updates
-means that this node is catching up, so those updates are not forwarded.
+* A change of a member expires with its first push, because digest exchanges repair any gap.
+* Nothing repairs a user event, or the values of a node that stops. Such an entry is repeated, and also sent to other
+  peers while fewer than ``FANOUT`` have it. In a healthy cluster, the first push is the only one.
 
-A rumour costs every member several calls. After it has sent joins, a node therefore collects further ones for a time
-that grows with the cluster. An overloaded node leaves joins to the digests, and collects other updates for longer.
+An entry of the local application is lost if no peer has acknowledged it although some peer may be running.
 
 Source: rumour mongering of Demers et al., "Epidemic algorithms for replicated database maintenance" (1987).
 """
@@ -16,13 +15,14 @@ Source: rumour mongering of Demers et al., "Epidemic algorithms for replicated d
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, Final
+from itertools import chain, islice
+from random import Random
+from typing import Final
 
 from gossiper.core.application_states import ApplicationState
-from gossiper.core.effects import Effect, Send
+from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.events import (
     EndpointDead,
     EndpointJoined,
@@ -35,38 +35,60 @@ from gossiper.core.events import (
 )
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.member import Member
-from gossiper.core.messages import Conviction, EndpointState, Rumour, UserEvent, measure_state, take_states
-from gossiper.core.overlay import Overlay
+from gossiper.core.messages import (
+    Conviction,
+    EndpointState,
+    Farewell,
+    GossipDigestAck2,
+    Liveness,
+    Rumour,
+    UserEvent,
+    measure_state,
+    take_states,
+)
 from gossiper.core.state import ClusterState
-from gossiper.limits import HOPS_MAX
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
+from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
 
 #: The number of neighbors to which each node pushes an update.
 FANOUT: Final = 4
-#: The time after a push during which further updates are batched into the next message.
+#: The time after a push during which further updates are batched, and what each point of the local health score adds.
 BATCH_SECONDS: Final = 0.02
-#: The time by which each point of the local health score extends that.
 BATCH_SECONDS_PER_POINT: Final = 0.05
 #: The time for which a join is held back, so that one rumour carries both the member's state and its admission.
 JOIN_DELAY_SECONDS: Final = 0.05
 #: The time between two batches of joins, per member of the cluster and at most. The cost of a rumour grows with both.
 JOIN_INTERVALS_PER_MEMBER: Final = 0.02
 JOIN_INTERVALS_MAX: Final = 3.0
+#: The time after which an entry is repeated. It grows with the entry's age until the node stops.
+REPEAT_SECONDS: Final = 0.25
+#: The time after which a user event expires. It is longer than the detection of a failure.
+EVENT_SECONDS_MAX: Final = 30.0
+#: The time after which a stopping node repeats the messages that are still in flight, because it cannot wait for their
+#: deadlines. It does so only once, so that it does not congest a slow link.
+CLOSING_RETRY_SECONDS: Final = 1.0
 #: If an exchange updated more endpoints than this, this node is catching up and does not forward their states.
-RUMOURS_PER_MESSAGE_MAX: Final = 8
+CATCH_UP_THRESHOLD: Final = 8
 #: The rate limit for pushes, which cost about 1 ms of CPU each. Urgent rumours may exceed it by one burst.
 PUSHES_PER_SECOND_MAX: Final = 100.0
 #: The burst size and rate for forwarding changes that are not urgent. Each such rumour costs every node four messages,
 #: whereas digests deliver the change within seconds at a tenth of the cost.
 NON_URGENT_BURST_MAX: Final = 20.0
 NON_URGENT_RUMOURS_PER_SECOND_MAX: Final = 1.0
-#: The maximum number of rumours in one message and in the queue. Any excess is left to the digest exchange.
-QUEUED_RUMOURS_MAX: Final = 256
-#: The maximum number of queued user events, enough for one from every node of a large cluster. Any excess is dropped.
-QUEUED_USER_EVENTS_MAX: Final = 1024
-#: The queue length at which the local application must wait, which leaves room for the events of other nodes.
-USER_EVENT_BACKPRESSURE_THRESHOLD: Final = 64
+#: The maximum number of entries in one batch, and in the queue, which has room for an event from every node.
+BATCH_ENTRIES_MAX: Final = USER_EVENTS_PER_MESSAGE_MAX
+QUEUED_ENTRIES_MAX: Final = 2048
+#: The number of local events without any acknowledgment at which the application must wait. At one such batch per
+#: ``BATCH_SECONDS``, an event that is repeated after ``REPEAT_SECONDS`` is still inside the receiver's replay window.
+UNACKNOWLEDGED_EVENTS_MAX: Final = 64
+#: The number of gossip intervals for which a starting node is a newcomer after its last request.
+NEWCOMER_INTERVALS: Final = 5
+#: The maximum number of newcomers. The oldest is dropped first, because the cluster probably knows it by then.
+NEWCOMERS_MAX: Final = 16
 #: The amount by which a timer may fire early because of floating-point rounding.
 TIMER_TOLERANCE_SECONDS: Final = 1e-6
+#: The reasons of a failed send which show that no member of this cluster is running at the address.
+ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, UNTRUSTED, "refused", "wrong_receiver"})
 #: Changes of ``URGENT_KEYS`` are always pushed immediately. Changes of ``QUIET_KEYS`` never start a rumour.
 URGENT_KEYS: Final = frozenset(
     {
@@ -79,55 +101,124 @@ URGENT_KEYS: Final = frozenset(
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD, ApplicationState.JOB_RUNS})
 
-Update = str | UserEvent
-"""The subject of a rumour: an endpoint whose application states or verdict changed, or a user event."""
+Push = GossipDigestAck2 | Rumour | Farewell
+"""The requests whose replies acknowledge an entry."""
+_Subject = str | UserEvent
+"""The endpoint of a member whose application states or verdict changed, or a user event."""
 
 
 @dataclass(slots=True)
-class _Rumour:
-    """The dissemination state of one update."""
+class _Entry:
+    """What is sent about one subject, and which peers have it. Times are on the monotonic clock."""
 
     from_version: int = 0
     """The base version of the delta. Only application states with a higher version are sent."""
+    conviction: Conviction | None = None
     hops: int = 1
     is_urgent: bool = False
     is_join: bool = False
-    conviction: Conviction | None = None
-    known_by: set[str] = field(default_factory=set)
-    """The peers that already have the update."""
+    is_repeated: bool = False
+    """Whether the entry outlives its first push."""
+    added_at: float = 0.0
+    send_at: float = 0.0
+    was_sent: bool = False
+    newcomers: tuple[str, ...] = ()
+    """The newcomers that need the entry from this node, because no other member may know them."""
+    holders: set[str] = field(default_factory=set)
+    """The peers that have the update."""
+    absent_peers: set[str] = field(default_factory=set)
+    """The peers that turned out not to be running."""
+    awaited_peers: set[str] = field(default_factory=set)
+    """The peers to which the entry is in flight."""
 
-    def merge(self, other: _Rumour) -> None:
-        """Include an earlier update about the same endpoint that has not been sent yet."""
-        self.from_version = min(self.from_version, other.from_version)
-        self.is_urgent |= other.is_urgent
-        self.conviction = self.conviction or other.conviction
-        self.known_by &= other.known_by
+    def is_needed_by(self, peer: str) -> bool:
+        """Return True if ``peer`` may be running and lack the update."""
+        return peer not in self.holders and peer not in self.absent_peers
+
+    def can_send_to(self, peer: str) -> bool:
+        """Return True if ``peer`` needs the update, and no message with it is in flight to ``peer``."""
+        return self.is_needed_by(peer) and peer not in self.awaited_peers
 
 
-class Rumours:
-    """Queues and batches outgoing rumours. The caller must call ``send`` again at the monotonic time ``due``."""
+class RumourQueue:
+    """Queues, batches and repeats rumours. Call ``step`` after every event, and at the monotonic time ``due``."""
 
     def __init__(
-        self, state: ClusterState, overlay: Overlay, health: LocalHealth, *, quiet_keys: Iterable[str] = ()
+        self, state: ClusterState, health: LocalHealth, rng: Random, *, quiet_keys: Iterable[str] = ()
     ) -> None:
         self.due = math.inf
-        self.dropped_count = 0
-        """The number of updates that were not pushed because of a limit. The engine reads and resets it."""
-        self._state, self._overlay, self._health = state, overlay, health
+        self._state, self._health, self._rng = state, health, rng
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
-        self._queue: dict[Update, _Rumour] = {}
-        self._user_event_queue: dict[Update, _Rumour] = {}
-        self._join_queue: dict[Update, _Rumour] = {}
+        self._entries: dict[_Subject, _Entry] = {}
+        self._unacknowledged: set[_Subject] = set()
+        """The entries of the local application that no peer has acknowledged."""
+        self._newcomers: dict[str, float] = {}
+        """The time until which each endpoint is a newcomer, oldest first."""
+        self._published_version = (0, 0)
+        """The generation and version of the application's last values, until a peer has acknowledged them."""
         self._pushed_version = 0
         """The local ``states_version`` at the last rumour about a local change that was not urgent."""
-        self._next_message_at = 0.0
-        self._next_joins_at = 0.0
+        self._next_batch_at = self._next_joins_at = 0.0
         self._push_budget = _TokenBucket(PUSHES_PER_SECOND_MAX, PUSHES_PER_SECOND_MAX)
         self._non_urgent_budget = _TokenBucket(NON_URGENT_BURST_MAX, NON_URGENT_RUMOURS_PER_SECOND_MAX)
+        self._dropped_count = 0
+        self._has_backlog = False
+        self._is_closing = False
+        self._closing_retry_at = math.inf
 
-    # -- queueing ----------------------------------------------------------------------------------------------------
+    @property
+    def has_room(self) -> bool:
+        """Whether the local application may add another event."""
+        return len(self._unacknowledged) < UNACKNOWLEDGED_EVENTS_MAX and not (self._has_backlog and self._entries)
 
-    def queue_changes(
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is left to deliver."""
+        return not self._entries
+
+    # -- peers -------------------------------------------------------------------------------------------------------
+
+    def record_newcomer(self, endpoint: str) -> None:
+        """Record that ``endpoint`` is starting. It would miss the events that are sent before it is marked alive."""
+        seconds = NEWCOMER_INTERVALS * self._state.table.local.interval_seconds
+        self._newcomers.pop(endpoint, None)
+        self._newcomers[endpoint] = self._state.now.monotonic + seconds
+        if len(self._newcomers) > NEWCOMERS_MAX:
+            del self._newcomers[next(iter(self._newcomers))]
+
+    @property
+    def newcomers(self) -> tuple[str, ...]:
+        """The nodes that have started recently, and that other members may not know yet."""
+        return tuple(endpoint for endpoint, until in self._newcomers.items() if self._state.now.monotonic < until)
+
+    def rank_peers(self) -> list[str]:
+        """Return the peers that may be running in random order, but with the neighbors and other live peers first."""
+        live_peers = {member.endpoint for member in self._state.peers.live}
+        peers = list(dict.fromkeys(self._iterate_peers()))
+        self._rng.shuffle(peers)
+        peers.sort(key=lambda peer: peer not in live_peers)
+        return list(dict.fromkeys((*self._state.overlay.neighbors, *peers)))
+
+    def _iterate_peers(self) -> Iterator[str]:
+        """Yield every peer that may be running, at least once."""
+        peers = self._state.peers
+        for member in chain(peers.live, peers.investigations, peers.absent):
+            if member.liveness is not Liveness.DOWN:
+                yield member.endpoint
+        yield from self.newcomers
+
+    # -- adding entries ----------------------------------------------------------------------------------------------
+
+    def add_event(self, event: UserEvent, *, source: str = "", hops: int = 0) -> None:
+        """Queue an event that this node has received from ``source``, or has created if ``source`` is empty."""
+        entry = _Entry(is_repeated=True, newcomers=self.newcomers)
+        if source:
+            entry.holders = {source, event.endpoint}
+        else:
+            self._unacknowledged.add(event)
+        self._enqueue(event, entry, hops)
+
+    def add_changes(
         self,
         events: Iterable[Event],
         verdicts: Iterable[Member],
@@ -136,158 +227,327 @@ class Rumours:
         received: Rumour | None,
         skips_joins: bool,
     ) -> None:
-        """Queue rumours for the changes in ``events`` and the endpoints in ``verdicts``, which came from ``source``.
+        """Queue the changes in ``events`` and the verdicts on ``verdicts``, which came from ``source``.
 
         ``received`` is the rumour that brought the changes, if any. ``skips_joins`` is True while this node is joining.
         """
-        hops = 0 if received is None else received.hops
-        base_versions = {} if received is None else {state.endpoint: state.from_version for state in received.states}
-        rumours: dict[str, _Rumour] = {}
+        hops, states = (0, ()) if received is None else (received.hops, received.states)
+        entries, observers = self._describe_events(events, source, states)
+        if len(entries) > CATCH_UP_THRESHOLD and not hops:
+            return
+        for member in verdicts:
+            entry = _describe_verdict(member, observers.get(member.endpoint, ()))
+            # Votes and admissions of this node are new to the peer whose message led to them.
+            entry.holders = {source} if hops else set()
+            _merge_entry(entries, member.endpoint, entry)
+        for endpoint, entry in entries.items():
+            if not entry.is_join or self._should_announce_join(endpoint, source, hops, skips_joins=skips_joins):
+                self._enqueue(endpoint, entry, hops)
+
+    def _should_announce_join(self, endpoint: _Subject, source: str, hops: int, *, skips_joins: bool) -> bool:
+        # Only the member that a newcomer calls starts the rumour, or else every exchange would start it again.
+        return (hops > 0 or endpoint == source) and not skips_joins and not self._health.is_overloaded
+
+    def _describe_events(
+        self, events: Iterable[Event], source: str, states: Iterable[EndpointState]
+    ) -> tuple[dict[_Subject, _Entry], dict[str, tuple[str, ...]]]:
+        """Return the entries for ``events``, and the observers of each death. ``states`` arrived as a rumour."""
+        base_versions = {state.endpoint: state.from_version for state in states}
+        entries: dict[_Subject, _Entry] = {}
         observers: dict[str, tuple[str, ...]] = {}
         for event in events:
-            if isinstance(event, EndpointDead):
-                observers[event.endpoint] = event.observers
-            elif (change := self._describe_change(event, base_versions)) is not None:
-                endpoint, rumour = change
-                rumour.known_by = {source, endpoint}
-                _add_rumour(rumours, endpoint, rumour)
-        if len(rumours) > RUMOURS_PER_MESSAGE_MAX and not hops:
-            rumours.clear()
-            verdicts = ()
-        for member in verdicts:
-            endpoint, verdict = member.endpoint, member.verdict
-            # A first admission includes the state, because the receiver may not know the endpoint yet.
-            rumour = _Rumour(member.states_version * (verdict > 1), is_urgent=True, is_join=verdict == 1)
-            # Votes and admissions of this node are news to the peer whose message led to them.
-            rumour.known_by = {source} if hops else set()
-            if observers.get(endpoint) and member.is_convicted:
-                rumour.conviction = Conviction(endpoint, member.generation, verdict, observers[endpoint])
-            _add_rumour(rumours, endpoint, rumour)
-        for endpoint, rumour in rumours.items():
-            # The member that a newcomer calls announces it. One that learns of it from an exchange leaves it at that.
-            if not rumour.is_join or ((hops or endpoint == source) and not (skips_joins or self._health.is_overloaded)):
-                self._enqueue(endpoint, rumour, hops)
+            match event:
+                case StateChanged():
+                    entry = self._describe_state_change(event, base_versions.get(event.endpoint))
+                case EndpointJoined() | EndpointRestarted() | EndpointReplaced():
+                    entry = _Entry(is_urgent=True, is_join=True)
+                case EndpointLeft() | EndpointRemoved():
+                    entry = _Entry(is_urgent=True)
+                case EndpointDead():
+                    observers[event.endpoint] = event.observers
+                    # A conviction may concern the previous run at a newcomer's address.
+                    if event.reason != "convicted":
+                        self._newcomers.pop(event.endpoint, None)
+                    continue
+                case _:
+                    continue
+            if entry is not None:
+                entry.holders = {source, event.endpoint}
+                _merge_entry(entries, event.endpoint, entry)
+        return entries, observers
 
-    def _describe_change(self, event: Event, base_versions: Mapping[str, int]) -> tuple[str, _Rumour] | None:
-        match event:
-            case StateChanged(endpoint, old, new, keys):
-                # A receiver ignores a delta that follows a gap, so an urgent change is sent with the full state.
-                if not URGENT_KEYS.isdisjoint(keys):
-                    return endpoint, _Rumour(is_urgent=True)
-                # Any other delta starts where the last rumour ended, and so includes the quiet changes since then.
-                if endpoint == self._state.endpoint:
-                    if not self._quiet_keys.issuperset(keys) and self._acquire_non_urgent_token():
-                        base_version, self._pushed_version = self._pushed_version, new.states_version
-                        return endpoint, _Rumour(min(base_version, old.states_version))
-                elif endpoint in base_versions and self._acquire_non_urgent_token():
-                    return endpoint, _Rumour(base_versions[endpoint])
-            case EndpointJoined(endpoint) | EndpointRestarted(endpoint) | EndpointReplaced(endpoint):
-                return endpoint, _Rumour(is_urgent=True, is_join=True)
-            case EndpointLeft(endpoint) | EndpointRemoved(endpoint):
-                return endpoint, _Rumour(is_urgent=True)
-        return None
+    def _describe_state_change(self, change: StateChanged, base_version: int | None) -> _Entry | None:
+        """Return the entry for a change, if any. ``base_version`` is that of the rumour that brought it, if any."""
+        # A receiver ignores a delta that follows a gap, so an urgent change is sent with the full state.
+        if not URGENT_KEYS.isdisjoint(change.keys):
+            return _Entry(is_urgent=True)
+        is_local = change.endpoint == self._state.endpoint
+        if is_local and not self._quiet_keys.issuperset(change.keys):
+            # The delta starts where the last rumour ended, and so includes the quiet changes since then.
+            base_version = min(self._pushed_version, change.old.states_version)
+        # The owner decides whether a change is worth a rumour, so other nodes forward only what arrived as one.
+        if base_version is None:
+            return None
+        if self._non_urgent_budget.refill(self._state.now.monotonic) < 1:
+            self._dropped_count += 1
+            return None
+        self._non_urgent_budget.spend(1)
+        if is_local:
+            self._pushed_version = change.new.states_version
+        return _Entry(base_version)
 
-    def _acquire_non_urgent_token(self) -> bool:
-        has_token = self._non_urgent_budget.refill(self._state.now.monotonic) >= 1
-        self._non_urgent_budget.spend(int(has_token))
-        self.dropped_count += not has_token
-        return has_token
-
-    def queue_user_event(self, event: UserEvent, *, source: str = "", hops: int = 0) -> None:
-        """Queue a user event for dissemination to all nodes."""
-        self._enqueue(event, _Rumour(known_by={source, event.endpoint}), hops)
-
-    @property
-    def has_room(self) -> bool:
-        """Whether the queue has room for another user event from the local application."""
-        return len(self._user_event_queue) < USER_EVENT_BACKPRESSURE_THRESHOLD
-
-    def _enqueue(self, update: Update, rumour: _Rumour, hops: int) -> None:
-        is_user_event = isinstance(update, UserEvent)
+    def _enqueue(self, subject: _Subject, entry: _Entry, hops: int) -> None:
         if hops >= HOPS_MAX:
             return
-        queue = self._user_event_queue if is_user_event else self._queue
-        if rumour.is_join and update not in queue:
-            queue = self._join_queue
-            if not (queue or hops):
-                self._next_joins_at = max(self._next_joins_at, self._state.now.monotonic + JOIN_DELAY_SECONDS)
-        elif (join := self._join_queue.pop(update, None)) is not None:
-            rumour.merge(join)
-        if update not in queue and len(queue) >= (QUEUED_USER_EVENTS_MAX if is_user_event else QUEUED_RUMOURS_MAX):
-            self.dropped_count += 1
-            return
-        rumour.hops = hops + 1
-        _add_rumour(queue, update, rumour)
-        self._schedule()
+        now = self._state.now.monotonic
+        if entry.is_join and not hops and not any(other.is_join for other in self._entries.values()):
+            self._next_joins_at = max(self._next_joins_at, now + JOIN_DELAY_SECONDS)
+        entry.hops, entry.added_at = hops + 1, now
+        _merge_entry(self._entries, subject, entry)
+        if len(self._entries) > QUEUED_ENTRIES_MAX:
+            # The oldest entry has probably been pushed, and a neighbor that hangs must not block newer ones.
+            oldest = next((other for other in self._entries if other not in self._unacknowledged), subject)
+            self._remove(oldest)
+            self._dropped_count += 1
+        self._wake(self._get_send_time(entry))
+
+    def _remove(self, subject: _Subject) -> None:
+        del self._entries[subject]
+        self._unacknowledged.discard(subject)
+
+    # -- acknowledgments ---------------------------------------------------------------------------------------------
+
+    def record_publish(self, version: int) -> None:
+        """Record that the application has published values under ``version``."""
+        self._published_version = (self._state.sender.generation, version)
+
+    def record_reply(self, peer: str, push: Push) -> None:
+        """Record that ``peer`` has accepted ``push``."""
+        if self._find_local_version(push) >= self._published_version:
+            self._published_version = (0, 0)
+        for subject, entry in self._find_repeated_entries(push):
+            entry.holders.add(peer)
+            self._unacknowledged.discard(subject)
+            if self._is_delivered(entry):
+                self._remove(subject)
+
+    def record_failure(self, peer: str, push: Push, reason: str) -> None:
+        """Record that ``push`` did not reach ``peer``."""
+        for _, entry in self._find_repeated_entries(push):
+            entry.awaited_peers.discard(peer)
+            if reason in ABSENT_REASONS:
+                entry.absent_peers.add(peer)
+                entry.send_at = self._state.now.monotonic
+                self._wake(entry.send_at)
+
+    def _find_repeated_entries(self, push: Push) -> list[tuple[_Subject, _Entry]]:
+        local = self._state.table.local
+        subjects: list[_Subject] = list(push.user_events) if isinstance(push, Rumour) else []
+        if self._is_closing and self._find_local_version(push) >= (local.generation, local.states_version):
+            subjects.append(local.endpoint)
+        return [(subject, self._entries[subject]) for subject in subjects if subject in self._entries]
+
+    def _find_local_version(self, push: Push) -> tuple[int, int]:
+        for state in (push.state,) if isinstance(push, Farewell) else push.states:
+            if state.endpoint == self._state.endpoint:
+                return state.generation, state.states_version
+        return 0, 0
+
+    def _is_delivered(self, entry: _Entry) -> bool:
+        """Return True if enough peers have a repeated entry, or if no peer that may be running lacks it."""
+        # A member whose predecessors have all failed is reached only by the nodes that take their place, so the entry
+        # waits until an absent neighbor is replaced. A stopping node leaves that to the other holders.
+        reached_neighbors = self._is_closing or entry.holders.issuperset(self._state.overlay.neighbors[:FANOUT])
+        if reached_neighbors and len(entry.holders) >= FANOUT and not any(map(entry.is_needed_by, entry.newcomers)):
+            return True
+        return not any(map(entry.is_needed_by, self._iterate_peers()))
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
-    def send(self) -> list[Effect]:
-        """Return ``Send`` effects for the rumours that are due, within the rate limit."""
+    def step(self) -> list[Effect]:
+        """Return the messages that are due, and the metrics and warnings for the entries that were dropped."""
+        now = self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
+        effects: list[Effect] = []
+        if self.due <= now:
+            if self._closing_retry_at <= now:
+                self._closing_retry_at = math.inf
+                for entry in self._entries.values():
+                    entry.awaited_peers.clear()
+            effects += self._remove_finished(now)
+            effects += self._send_batch(now)
+            self.due = math.inf
+            self._wake(min(map(self._get_send_time, self._entries.values()), default=math.inf))
+        if self._dropped_count:
+            effects.append(Count("gossiper_rumours_dropped_total", "", self._dropped_count))
+            self._dropped_count = 0
+        return effects
+
+    def _get_send_time(self, entry: _Entry) -> float:
+        return self._next_joins_at if entry.is_join else entry.send_at
+
+    def _wake(self, time: float) -> None:
+        self.due = min(self.due, max(time, self._next_batch_at))
+
+    def _remove_finished(self, now: float) -> list[Effect]:
+        """Remove the repeated entries that are due but delivered or expired, and warn about events that nobody has."""
+        lost_count = 0
+        for subject, entry in list(self._entries.items()):
+            if entry.is_repeated and entry.send_at <= now and self._is_finished(subject, entry):
+                if isinstance(subject, UserEvent) and entry.was_sent and subject in self._unacknowledged:
+                    lost_count += 1
+                self._remove(subject)
+        if not lost_count:
+            return []
+        self._dropped_count += lost_count
+        text = f"{lost_count} broadcast(s) reached no other member: all peers have stopped or are unreachable"
+        return [Warn("undelivered", text)]
+
+    def _is_finished(self, subject: _Subject, entry: _Entry) -> bool:
+        # The local state of a stopping node expires only in ``finish``, which reports its loss.
+        has_expired = isinstance(subject, UserEvent) and self._state.now.monotonic >= entry.added_at + EVENT_SECONDS_MAX
+        return has_expired or self._is_delivered(entry)
+
+    def _send_batch(self, now: float) -> list[Effect]:
+        entries = {subject: entry for subject, entry in self._entries.items() if self._get_send_time(entry) <= now}
+        self._has_backlog = len(entries) > BATCH_ENTRIES_MAX
+        if not entries:
+            return []
+        if not self._has_budget(entries.values()):
+            self._next_batch_at = self._state.now.monotonic + FANOUT / PUSHES_PER_SECOND_MAX
+            return []
+        batch = self._take_batch(entries)
+        self._postpone_next_batch(has_joins=any(entry.is_join for entry in batch.values()))
+        states = self._build_states(batch)
+        sends: list[Effect] = []
+        for peer, news in self._assign_peers(batch).items():
+            sends.append(Send(peer, self._build_message(news, states)))
+        self._push_budget.spend(len(sends))
+        return [*sends, Count("gossiper_pushes_total", "", len(sends))] if sends else []
+
+    def _has_budget(self, entries: Iterable[_Entry]) -> bool:
+        tokens = self._push_budget.refill(self._state.now.monotonic)
+        if self._is_closing or tokens >= FANOUT:
+            return True
+        return tokens >= -PUSHES_PER_SECOND_MAX and any(entry.is_urgent for entry in entries)
+
+    def _take_batch(self, entries: dict[_Subject, _Entry]) -> dict[_Subject, _Entry]:
+        """Return those of the due ``entries`` that fit into one message, and remove all that are not repeated."""
+        # A flood of events or joins must not displace a verdict.
+        subjects = sorted(entries, key=lambda subject: (entries[subject].is_repeated, entries[subject].is_join))
+        for position, subject in enumerate(subjects):
+            if not entries[subject].is_repeated:
+                self._remove(subject)
+                self._dropped_count += position >= BATCH_ENTRIES_MAX
+        return {subject: entries[subject] for subject in subjects[:BATCH_ENTRIES_MAX]}
+
+    def _postpone_next_batch(self, *, has_joins: bool) -> None:
         table, now = self._state.table, self._state.now.monotonic
-        if self._join_queue and self._next_joins_at <= now + TIMER_TOLERANCE_SECONDS:
-            for update in list(islice(self._join_queue, QUEUED_RUMOURS_MAX - len(self._queue))):
-                _add_rumour(self._queue, update, self._join_queue.pop(update))
+        self._next_batch_at = now + BATCH_SECONDS
+        if not self._is_closing:
+            self._next_batch_at += BATCH_SECONDS_PER_POINT * self._health.score
+        if has_joins:
             intervals = min(JOIN_INTERVALS_PER_MEMBER * len(table), JOIN_INTERVALS_MAX) * self._health.multiplier
             self._next_joins_at = now + intervals * table.local.interval_seconds
-        effects: list[Effect] = []
-        is_urgent = any(rumour.is_urgent for rumour in self._queue.values())
-        if self._push_budget.refill(now) < (-PUSHES_PER_SECOND_MAX if is_urgent else FANOUT):
-            self._next_message_at = now + FANOUT / PUSHES_PER_SECOND_MAX
-        elif now >= self._next_message_at - TIMER_TOLERANCE_SECONDS:
-            rumours, self._queue = self._queue, {}
-            for event in list(islice(self._user_event_queue, QUEUED_RUMOURS_MAX - len(rumours))):
-                rumours[event] = self._user_event_queue.pop(event)
-            effects = self._push(rumours)
-            self._next_message_at = now + BATCH_SECONDS + BATCH_SECONDS_PER_POINT * self._health.score
-        self._push_budget.spend(len(effects))
-        self._schedule()
-        return effects
 
-    def flush(self) -> list[Effect]:
-        """Return ``Send`` effects for the queued states of peers, whose only relay may be this stopping node."""
-        rumours = {**self._join_queue, **self._queue}
-        rumours.pop(self._state.endpoint, None)
-        return self._push(dict(islice(rumours.items(), QUEUED_RUMOURS_MAX)))
+    def _assign_peers(self, batch: dict[_Subject, _Entry]) -> dict[str, dict[_Subject, _Entry]]:
+        """Return the entries to send to each peer, and record that they are in flight."""
+        now, neighbors = self._state.now.monotonic, self._state.overlay.neighbors[:FANOUT]
+        ranked_peers: list[str] = []
+        news: dict[str, dict[_Subject, _Entry]] = {}
+        for subject, entry in batch.items():
+            peers = list(filter(entry.can_send_to, dict.fromkeys((*neighbors, *entry.newcomers))))
+            entry.awaited_peers.update(peers)
+            if self._needs_substitutes(entry):
+                ranked_peers = ranked_peers or self.rank_peers()
+                peers += islice(filter(entry.can_send_to, ranked_peers), FANOUT - len(entry.holders))
+                entry.awaited_peers.update(peers)
+            age_seconds = 0.0 if self._is_closing else now - entry.added_at
+            entry.send_at, entry.was_sent = now + max(REPEAT_SECONDS, age_seconds / 2), True
+            for peer in peers:
+                news.setdefault(peer, {})[subject] = entry
+        return news
 
-    def _schedule(self) -> None:
-        self.due = self._next_message_at if self._queue or self._user_event_queue else math.inf
-        if self._join_queue:
-            self.due = min(self.due, self._next_joins_at)
+    def _needs_substitutes(self, entry: _Entry) -> bool:
+        """Return True if an entry also goes to other peers, because the neighbors may all have crashed."""
+        if not entry.is_repeated or len(entry.holders) >= FANOUT:
+            return False
+        return entry.was_sent or self._is_closing or not self._state.overlay.neighbors
 
-    def _push(self, rumours: dict[Update, _Rumour]) -> list[Effect]:
-        table = self._state.table
-        all_states = [
-            member.build_state(rumour.from_version)
-            for update, rumour in rumours.items()
-            if isinstance(update, str) and (member := table.get(update)) is not None and member.generation
+    def _build_states(self, batch: dict[_Subject, _Entry]) -> dict[_Subject, EndpointState]:
+        states = [
+            member.build_state(entry.from_version)
+            for subject, entry in batch.items()
+            if isinstance(subject, str) and (member := self._state.table.get(subject)) and member.generation
         ]
         # Small states go first, so that bulky metadata cannot displace a verdict. Digest exchanges deliver the rest.
-        states: dict[Update, EndpointState] = {
-            state.endpoint: state for state in take_states(sorted(all_states, key=measure_state))
-        }
-        self.dropped_count += len(all_states) - len(states)
-        effects: list[Effect] = []
-        for peer in self._overlay.neighbors[:FANOUT]:
-            news = {update: rumour for update, rumour in rumours.items() if peer not in rumour.known_by}
-            if news:
-                message = Rumour(
-                    self._state.sender,
-                    tuple(states[update] for update in news if update in states),
-                    # Use the minimum, or else the hop counts of rumours that are batched together would accumulate.
-                    hops=min(rumour.hops for rumour in news.values()),
-                    convictions=tuple(rumour.conviction for rumour in news.values() if rumour.conviction is not None),
-                    user_events=tuple(update for update in news if not isinstance(update, str)),
-                )
-                effects.append(Send(peer, message))
-        return effects
+        taken_states = take_states(sorted(states, key=measure_state))
+        self._dropped_count += len(states) - len(taken_states)
+        return {state.endpoint: state for state in taken_states}
+
+    def _build_message(self, news: dict[_Subject, _Entry], states: dict[_Subject, EndpointState]) -> Rumour:
+        return Rumour(
+            self._state.sender,
+            tuple(states[subject] for subject in news if subject in states),
+            # Use the minimum, or else the hop counts of rumours that are batched together would accumulate.
+            hops=min(entry.hops for entry in news.values()),
+            convictions=tuple(entry.conviction for entry in news.values() if entry.conviction is not None),
+            user_events=tuple(subject for subject in news if isinstance(subject, UserEvent)),
+        )
+
+    # -- stopping ----------------------------------------------------------------------------------------------------
+
+    def close(self) -> list[Effect]:
+        """Return messages for everything that is queued, because gossip stops. Keep calling ``step`` until ``finish``.
+
+        The local state is queued too, if no peer is known to have the application's last values or the departure.
+        """
+        table, now = self._state.table, self._state.now.monotonic
+        local = table.local
+        self._is_closing, self._closing_retry_at = True, now + CLOSING_RETRY_SECONDS
+        self.due = self._next_batch_at = self._next_joins_at = now
+        self._entries.pop(local.endpoint, None)
+        for entry in self._entries.values():
+            entry.send_at = now
+        acked_version = max(member.acked_local_version for member in table)
+        if (local.generation, acked_version) < self._published_version:
+            self._unacknowledged.add(local.endpoint)
+        if local.endpoint in self._unacknowledged or (local.is_gone and acked_version < local.states_version):
+            # The delay lets peers receive the events first, and a reply to the Farewell often makes this unnecessary.
+            self._entries[local.endpoint] = _Entry(is_repeated=True, send_at=now + BATCH_SECONDS)
+        return self.step()
+
+    def finish(self) -> list[str]:
+        """Give up all entries, and return a description of those that are lost."""
+        lost = {subject for subject in self._unacknowledged if not self._is_delivered(self._entries[subject])}
+        losses = []
+        if events := lost - {self._state.endpoint}:
+            losses.append(f"{len(events)} broadcast(s)")
+        if self._state.endpoint in lost:
+            losses.append("the published values")
+        self._entries.clear()
+        self._unacknowledged.clear()
+        self.due, self._is_closing, self._published_version = math.inf, False, (0, 0)
+        return losses
 
 
-def _add_rumour(rumours: dict[Any, _Rumour], update: Update, rumour: _Rumour) -> None:
-    if (previous := rumours.get(update)) is not None:
-        rumour.merge(previous)
-        rumour.is_join &= previous.is_join
-    rumours[update] = rumour
+def _describe_verdict(member: Member, observers: tuple[str, ...]) -> _Entry:
+    # A first admission includes the state, because the receiver may not know the endpoint yet.
+    from_version = member.states_version if member.verdict > 1 else 0
+    entry = _Entry(from_version, is_urgent=True, is_join=member.verdict == 1)
+    if observers and member.is_convicted:
+        entry.conviction = Conviction(member.endpoint, member.generation, member.verdict, observers)
+    return entry
+
+
+def _merge_entry(entries: dict[_Subject, _Entry], subject: _Subject, entry: _Entry) -> None:
+    """Put ``entry`` into ``entries``, and include an earlier update about the same member that has not been sent."""
+    if (earlier := entries.get(subject)) is not None:
+        entry.from_version = min(entry.from_version, earlier.from_version)
+        entry.conviction = entry.conviction or earlier.conviction
+        entry.is_urgent |= earlier.is_urgent
+        entry.is_join &= earlier.is_join
+        entry.holders &= earlier.holders
+    entries[subject] = entry
 
 
 class _TokenBucket:

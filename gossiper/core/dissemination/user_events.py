@@ -1,7 +1,6 @@
 """User events, which applications broadcast to the cluster.
 
-They spread as rumours, which ``handover`` repeats if needed. They never appear in digests, so a partitioned node misses
-them.
+They spread as rumours and never appear in digests, so a partitioned node misses them.
 
 These invariants hold:
 
@@ -16,9 +15,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from gossiper.core.dissemination.handover import Handover
 from gossiper.core.dissemination.replay import ReplayWindows
-from gossiper.core.dissemination.rumours import Rumours
+from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.effects import Effect, Notify
 from gossiper.core.messages import Rumour, UserEvent
 from gossiper.core.state import ClusterState
@@ -33,18 +31,12 @@ from gossiper.limits import (
 class UserEvents:
     """Stamps the local application's events, and accepts each event of a peer once."""
 
-    def __init__(self, state: ClusterState, rumours: Rumours, handover: Handover) -> None:
+    def __init__(self, state: ClusterState, rumours: RumourQueue) -> None:
         self.lamport_time = 0
         """The highest Lamport time that this node has seen."""
         self._state = state
         self._rumours = rumours
-        self._handover = handover
         self._replay_windows = ReplayWindows()
-
-    @property
-    def has_room(self) -> bool:
-        """Whether the outgoing queue has room for another user event."""
-        return self._rumours.has_room and self._handover.has_room
 
     def broadcast(self, event: UserEvent) -> list[Effect]:
         """Queue an event of the local application for all members.
@@ -88,8 +80,7 @@ class UserEvents:
 
     def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify:
         """Queue ``event`` for the peers, and return the effect that delivers it to the local application."""
-        self._rumours.queue_user_event(event, source=source, hops=hops)
-        self._handover.add_event(event, source=source, hops=hops)
+        self._rumours.add_event(event, source=source, hops=hops)
         return Notify(event)
 
 

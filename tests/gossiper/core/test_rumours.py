@@ -89,16 +89,15 @@ def test_owner_deletes_expired_values_and_purges_old_tombstones() -> None:
     cluster = make_converged_cluster(2)
     cluster.dispatch(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
     cluster.run(8)
-    states = cluster.engines[B].state.table.states[0]
-    assert states["lease"].deleted
+    assert cluster.engines[B].state.table.local.values["lease"].deleted
     cluster.time += TOMBSTONE_TICKS + 10
     cluster.run(3)
-    assert "lease" not in cluster.engines[B].state.table.states[0]
+    assert "lease" not in cluster.engines[B].state.table.local.values
     cluster.dispatch(B, Publish({"other": "x"}, 2))
     cluster.run(4)
-    slot = cluster.engines[A].state.table.find_slot(B)
-    assert slot is not None
-    assert "lease" not in cluster.engines[A].state.table.states[slot]
+    member = cluster.engines[A].state.table.get(B)
+    assert member is not None
+    assert "lease" not in member.values
     cluster.add(D)
     cluster.run(5)
     assert cluster.get_view(D)[B][2]["other"] == "x"
@@ -152,7 +151,7 @@ def test_pending_publishes_keep_separate_expiries() -> None:
     cluster.dispatch(A, Publish({"b": "1"}, 20, round((cluster.now.wall + 50) * 1000)))
     cluster.dispatch(A, Publish({"c": "1"}, 21))
     cluster.run(1)
-    states = cluster.engines[A].state.table.states[0]
+    states = cluster.engines[A].state.table.local.values
     assert states["b"].expires_at_ms
     assert not states["c"].expires_at_ms
     with pytest.raises(PublishError):

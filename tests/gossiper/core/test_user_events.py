@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from gossiper import AsyncGossiper, NotRunningError, PublishError, UserEvent, limits
 from gossiper.core.dissemination.replay import ORIGINS_MAX, REPLAY_WINDOW, ReplayWindows
-from gossiper.core.dissemination.rumours import QUEUED_USER_EVENTS_MAX
+from gossiper.core.dissemination.rumours import EVENT_SECONDS_MAX, QUEUED_ENTRIES_MAX
 from gossiper.core.effects import (
     Broadcast,
     Count,
@@ -169,25 +169,50 @@ def test_event_reaches_all_nodes_despite_message_loss() -> None:
     assert missing == {0: 15}
 
 
-def test_state_changes_overtake_event_flood_and_drops_are_counted() -> None:
+def test_state_changes_overtake_event_flood() -> None:
     cluster = make_converged_cluster(5)
-    for n in range(QUEUED_USER_EVENTS_MAX + 100):
+    for n in range(1000):
         broadcast(cluster, C, str(n))
     cluster.dispatch(C, HealthChangeRequested(serving=False, reason="flooded"))
     cluster.advance_time(0.03)
     assert cluster.get_view(D)[C][2]["HEALTH"] == "not_serving,flooded"
-    assert len(get_received_events(cluster, D)) < QUEUED_USER_EVENTS_MAX
+    assert len(get_received_events(cluster, D)) < 1000
     cluster.advance_time(1.0)
+    assert len(get_received_events(cluster, D)) == 1000
+
+
+def test_full_queue_drops_oldest_events_and_counts_them() -> None:
+    """The events for a neighbor that hangs fill the queue, which must not keep newer ones from the others."""
+    cluster = make_converged_cluster(3)
+    cluster.isolate(B)
+    for n in range(QUEUED_ENTRIES_MAX + 100):
+        while not cluster.engines[A].rumours.has_room:
+            cluster.advance_time(0.02)
+            assert cluster.time < 40
+        broadcast(cluster, A, str(n))
+    cluster.advance_time(0.5)
+    assert len(get_received_events(cluster, C)) == QUEUED_ENTRIES_MAX + 100
     dropped = sum(effect.amount for effect in cluster.effects if isinstance(effect, Count) and "dropped" in effect.name)
-    assert len(get_received_events(cluster, D)) == QUEUED_USER_EVENTS_MAX + 100  # the excess is sent later
-    assert 0 < dropped <= 100
+    assert dropped == 2 * 100  # on A and on C
+
+
+@pytest.mark.parametrize(("outage_seconds", "arrives"), [(5, True), (2 * EVENT_SECONDS_MAX, False)])
+def test_event_is_repeated_until_it_is_acknowledged_or_expires(outage_seconds: float, *, arrives: bool) -> None:
+    cluster = make_converged_cluster(3)
+    cluster.isolate(B)
+    event = broadcast(cluster, A, "deploy")
+    cluster.advance_time(outage_seconds)
+    cluster.cut_links.clear()
+    cluster.advance_time(5)
+    assert (event in get_received_events(cluster, B)) == arrives
+    assert all(engine.rumours.is_empty for engine in cluster.engines.values())
 
 
 def test_event_from_far_future_does_not_advance_clock_or_block_sender() -> None:
     cluster = make_converged_cluster(2)
     future_time_event = UserEvent(B, "x", b"", 1, 2**61)
     future_generation_event = UserEvent(B, "x", b"", 2**61, 1)
-    message = Rumour(Sender("test", 2, B, 1), (), 1, user_events=(future_time_event, future_generation_event))
+    message = Rumour(cluster.engines[B].state.sender, (), 1, user_events=(future_time_event, future_generation_event))
     effects = cluster.dispatch(A, RequestReceived(message))
     counts = {effect.label: effect.amount for effect in effects if isinstance(effect, Count)}
     assert {"invalid_lamport_time": 1, "invalid_generation": 1}.items() <= counts.items()
