@@ -1,4 +1,4 @@
-"""The ``netstats`` command, which shows the handoff, and gossip traffic by message kind and encoding.
+"""The ``netstats`` command, which shows the handoff, and gossip traffic by message kind.
 
 All counts are cumulative since the node's process started.
 """
@@ -24,20 +24,17 @@ _SERIES_PATTERN: Final = re.compile(r"(\w+)(?:\{(.*)\})?")
 _LABEL_PATTERN: Final = re.compile(r'(\w+)="([^"]*)"')
 #: The common message kinds, in the order in which the protocol uses them. All other kinds are listed last.
 _MESSAGE_KINDS: Final = ("syn", "ack", "ack2", "rumour", "receipt", "watch", "heartbeat", "echo_request", "echo_reply")
-_MESSAGE_FORMS: Final = ("compact", "plain", "unknown")
-#: The counters that are kept for each combination of message kind and form.
+#: The counters that are kept for each kind of message.
 _TRAFFIC_COUNTERS: Final = ("sent_count", "sent_bytes", "received_count", "received_bytes")
-_EXCHANGE_FORMS: Final = ("compact", "plain")
+_EXCHANGE_KINDS: Final = ("equal", "different")
 
 
 class NetworkStatistics:
     """The network statistics of a node, extracted from its counters."""
 
     def __init__(self, info: GetNodeInfoResponse) -> None:
-        traffic: dict[tuple[str, str], Counter[str]] = {}
-        self.exchanges: dict[str, int] = dict.fromkeys(_EXCHANGE_FORMS, 0)
-        self.fallback_count = 0
-        """The number of exchanges that fell back from the compact to the plain form. They count toward both forms."""
+        traffic: dict[str, Counter[str]] = {}
+        self.exchanges: dict[str, int] = dict.fromkeys(_EXCHANGE_KINDS, 0)
         self.rejections: dict[str, int] = {}
         self.send_failures: dict[str, int] = {}
         for counter in info.counters:
@@ -45,33 +42,28 @@ class NetworkStatistics:
             value = int(counter.value)
             match name:
                 case "gossiper_messages_total" | "gossiper_message_bytes_total":
-                    messages = traffic.setdefault((labels.get("kind", ""), labels.get("form", "unknown")), Counter())
+                    messages = traffic.setdefault(labels.get("kind", ""), Counter())
                     messages[labels.get("direction", "sent") + ("_bytes" if "bytes" in name else "_count")] += value
                 case "gossiper_exchanges_total":
                     self.exchanges[labels.get("kind", "unknown")] = value
-                case "gossiper_exchanges_ended_plain_total":
-                    self.fallback_count = value
                 case "gossiper_refused_total":
                     self.rejections[labels.get("reason", "unknown")] = value
                 case "gossiper_send_failures_total":
                     self.send_failures[labels.get("reason", "unknown")] = value
-        order = {key: index for index, key in enumerate(_MESSAGE_KINDS + _MESSAGE_FORMS)}
-        unknown_rank = len(order)
-        self.messages = dict(
-            sorted(traffic.items(), key=lambda item: (*(order.get(word, unknown_rank) for word in item[0]), *item[0]))
-        )
+        kinds = [*_MESSAGE_KINDS, *sorted(traffic)]
+        self.messages = {kind: traffic[kind] for kind in kinds if kind in traffic}
 
     @property
     def exchange_count(self) -> int:
-        """The total number of exchanges, with each fallback counted once."""
-        return sum(self.exchanges.values()) - min(self.fallback_count, self.exchanges["plain"])
+        """The total number of exchanges."""
+        return sum(self.exchanges.values())
 
     def compute_ratio(self, count: int) -> float:
         """Return ``count`` as a fraction of all exchanges, or 0 if there were none."""
         return count / self.exchange_count if self.exchange_count else 0.0
 
     def sum_counters(self) -> Counter[str]:
-        """Return the traffic counters, summed over all message kinds and forms."""
+        """Return the traffic counters, summed over all message kinds."""
         return sum(self.messages.values(), Counter())
 
 
@@ -93,13 +85,10 @@ def format_netstats(info: GetNodeInfoResponse, ring: DescribeRingResponse | None
         lines += ["", *format_handoff(ring)]
     rows = [("Exchanges", "Count", "Share")]
     rows += [_format_exchange_row(kind, count, statistics) for kind, count in statistics.exchanges.items()]
-    rows.append(_format_exchange_row("fell back", statistics.fallback_count, statistics))
     lines += ["", *format_table(rows)]
-    messages: list[tuple[str, ...]] = [("Messages", "Form", "Sent", "Bytes sent", "Received", "Bytes received")]
-    messages += [
-        _format_message_row(kind, form, traffic_counts) for (kind, form), traffic_counts in statistics.messages.items()
-    ]
-    messages.append(_format_message_row("total", "", statistics.sum_counters()))
+    messages: list[tuple[str, ...]] = [("Messages", "Sent", "Bytes sent", "Received", "Bytes received")]
+    messages += [_format_message_row(kind, traffic_counts) for kind, traffic_counts in statistics.messages.items()]
+    messages.append(_format_message_row("total", statistics.sum_counters()))
     lines += ["", *format_table(messages)]
     for label, counts in (("Rejected", statistics.rejections), ("Not delivered", statistics.send_failures)):
         summary = ", ".join(f"{escape_unprintable(reason)} {count}" for reason, count in counts.items())
@@ -111,12 +100,12 @@ def _format_exchange_row(kind: str, count: int, statistics: NetworkStatistics) -
     return escape_unprintable(kind), str(count), f"{statistics.compute_ratio(count):.1%}"
 
 
-def _format_message_row(kind: str, form: str, traffic_counts: Counter[str]) -> tuple[str, ...]:
+def _format_message_row(kind: str, traffic_counts: Counter[str]) -> tuple[str, ...]:
     counts = (
         format_bytes(traffic_counts[name]) if name.endswith("bytes") else str(traffic_counts[name])
         for name in _TRAFFIC_COUNTERS
     )
-    return (escape_unprintable(kind), escape_unprintable(form), *counts)
+    return (escape_unprintable(kind), *counts)
 
 
 def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
@@ -131,11 +120,8 @@ def netstats_to_json(info: GetNodeInfoResponse) -> dict[str, Any]:
             for kind, count in statistics.exchanges.items()
         ],
         "exchange_count": statistics.exchange_count,
-        "fell_back_count": statistics.fallback_count,
-        "fell_back_ratio": statistics.compute_ratio(statistics.fallback_count),
         "messages": [
-            {"kind": kind, "form": form, **_traffic_to_json(traffic_counts)}
-            for (kind, form), traffic_counts in statistics.messages.items()
+            {"kind": kind, **_traffic_to_json(traffic_counts)} for kind, traffic_counts in statistics.messages.items()
         ],
         **{f"total_{key}": value for key, value in _traffic_to_json(statistics.sum_counters()).items()},
         "refused": _reasons_to_json(statistics.rejections),

@@ -729,20 +729,17 @@ def make_network_counters() -> list[gossip_pb2.CounterView]:
     from gossiper.metrics import GossipMetrics
 
     metrics = GossipMetrics()
-    for kind, form, direction, count, size_bytes in (
-        ("ack", "compact", "received", 97, 300),
-        ("ack", "plain", "received", 3, 50_000),
-        ("syn", "compact", "sent", 97, 350),
-        ("syn", "plain", "sent", 3, 40_000),
-        ("syn", "compact", "received", 90, 350),
-        ("syn", "unknown", "received", 1, 7),
-        ("echo_request", "plain", "sent", 2, 40),
+    for kind, direction, count, size_bytes in (
+        ("farewell", "received", 1, 7),
+        ("ack", "received", 97, 300),
+        ("syn", "sent", 97, 350),
+        ("syn", "received", 90, 350),
+        ("echo_request", "sent", 2, 40),
     ):
         for _ in range(count):
-            metrics.count_message(kind, form, direction, size_bytes)
-    for kind, count in (("compact", 80), ("plain", 22)):
+            metrics.count_message(kind, direction, size_bytes)
+    for kind, count in (("different", 20), ("equal", 80)):
         metrics.increment("gossiper_exchanges_total", count, kind=kind)
-    metrics.increment("gossiper_exchanges_ended_plain_total", 2)
     metrics.increment("gossiper_refused_total", reason="malformed")
     metrics.increment("gossiper_send_failures_total", 4, reason="deadline")
     return [gossip_pb2.CounterView(name=name, value=value) for name, value in metrics.snapshot()]
@@ -759,41 +756,33 @@ async def test_netstats(run: Run) -> None:
         "Mode: NORMAL\n"
         "\n"
         "Exchanges  Count  Share\n"
-        "compact    80     80.0%\n"
-        "plain      22     22.0%\n"
-        "fell back  2      2.0%\n"
+        "equal      80     80.0%\n"
+        "different  20     20.0%\n"
         "\n"
-        "Messages      Form     Sent  Bytes sent  Received  Bytes received\n"
-        "syn           compact  97    33.15 KiB   90        30.76 KiB\n"
-        "syn           plain    3     117.19 KiB  0         0 bytes\n"
-        "syn           unknown  0     0 bytes     1         7 bytes\n"
-        "ack           compact  0     0 bytes     97        28.42 KiB\n"
-        "ack           plain    0     0 bytes     3         146.48 KiB\n"
-        "echo_request  plain    2     80 bytes    0         0 bytes\n"
-        "total                  102   150.42 KiB  191       205.67 KiB\n"
+        "Messages      Sent  Bytes sent  Received  Bytes received\n"
+        "syn           97    33.15 KiB   90        30.76 KiB\n"
+        "ack           0     0 bytes     97        28.42 KiB\n"
+        "echo_request  2     80 bytes    0         0 bytes\n"
+        "farewell      0     0 bytes     1         7 bytes\n"
+        "total         99    33.23 KiB   188       59.19 KiB\n"
         "\n"
         "Rejected      : malformed 1\n"
         "Not delivered : deadline 4\n",
         "",
     )
     assert json_result["exchanges"] == [
-        {"kind": "compact", "count": 80, "share_ratio": 0.8},
-        {"kind": "plain", "count": 22, "share_ratio": 0.22},
+        {"kind": "equal", "count": 80, "share_ratio": 0.8},
+        {"kind": "different", "count": 20, "share_ratio": 0.2},
     ]
-    assert (json_result["exchange_count"], json_result["fell_back_count"], json_result["fell_back_ratio"]) == (
-        100,
-        2,
-        0.02,
-    )
+    assert json_result["exchange_count"] == 100
     assert json_result["messages"][0] == {
         "kind": "syn",
-        "form": "compact",
         "sent_count": 97,
         "sent_bytes": 33_950,
         "received_count": 90,
         "received_bytes": 31_500,
     }
-    assert json_result["total_sent_bytes"] == 33_950 + 120_000 + 80
+    assert json_result["total_sent_bytes"] == 33_950 + 80
     assert json_result["refused"] == [{"reason": "malformed", "count": 1}]
     assert json_result["send_failures"] == [{"reason": "deadline", "count": 4}]
 
@@ -805,7 +794,7 @@ async def test_netstats_of_a_node_without_traffic(run: Run) -> None:
     assert result.status == 0
     assert result.out.startswith("Mode: STARTING\nGossip is not running.\n\nExchanges  Count  Share\n")
     assert result.out.endswith("Rejected      : 0\nNot delivered : 0\n")
-    assert (json_result["status"], json_result["fell_back_ratio"], json_result["messages"]) == (None, 0.0, [])
+    assert (json_result["status"], json_result["exchange_count"], json_result["messages"]) == (None, 0, [])
 
 
 async def test_replicas(run: Run) -> None:
