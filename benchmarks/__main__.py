@@ -1,10 +1,11 @@
-"""Run the benchmarks: ``python -m benchmarks [NAME ...]`` or ``python -m benchmarks --write``.
+"""Run the benchmarks: ``python -m benchmarks [--write] [NAME ...]``.
 
 Each benchmark is also a standalone script with ``--help`` and ``--json``. A full run takes about an hour.
 
-``--write`` runs all benchmarks and regenerates ``docs/measured.md``, its plots and the table in the README. It requires
-a clean checkout and all peers, and waits for an idle machine before each benchmark that measures real time. Results are
-kept in ``build/benchmarks``, so that an interrupted run continues where it stopped, if the commit is the same.
+``--write`` stores the results, keeps those of the benchmarks that were not named, and regenerates ``docs/measured.md``,
+its plots and the table in the README. It requires a clean checkout and all peers, and waits for an idle machine before
+each benchmark that measures real time. Results are also kept in ``build/benchmarks``, so that an interrupted run
+continues where it stopped, if the commit is the same.
 """
 
 from __future__ import annotations
@@ -96,16 +97,16 @@ def main() -> int:
     """Run the selected benchmarks, and return exit status 1 if any of them failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks to run (default: {', '.join(NAMES)})")
-    parser.add_argument("--write", action="store_true", help="run all benchmarks and regenerate the documentation")
+    parser.add_argument("--write", action="store_true", help="store the results and regenerate the documentation")
     options = parser.parse_args()
     if unknown_names := set(options.names) - set(NAMES):
         parser.error(f"unknown benchmark {', '.join(sorted(unknown_names))}; choose from {', '.join(NAMES)}")
     commit = collect_environment()["commit"]
-    if options.write and options.names:
-        parser.error("--write runs all benchmarks, so that all published results come from one commit")
+    results: dict[str, Json] = json.loads(report.RESULTS.read_text()) if report.RESULTS.exists() else {}
+    if options.write and (missing_names := set(NAMES) - {*results, *(options.names or NAMES)}):
+        parser.error(f"no result is stored for {', '.join(sorted(missing_names))}; add these to the names")
     if options.write and (commit == "unknown" or commit.endswith("-dirty")):
         parser.error("--write requires a Git checkout without uncommitted changes")
-    results: dict[str, Json] = {}
     failures = []
 
     def run(name: str) -> None:

@@ -2,44 +2,51 @@
 
 Usage: ``python -m benchmarks.failure_detector [--json]``
 
-``check_all`` finds all endpoints whose phi exceeds the threshold, as every gossip round does. ``report_half`` records
-new heartbeats for half of 1,000 endpoints, as an exchange does.
+``check_all`` finds all endpoints whose phi exceeds the threshold, as every gossip round does with
+``failure_detection="heartbeats"``. ``report_half`` records new heartbeats for half of 1,000 endpoints, as an exchange
+does in that mode. With monitors, a member has one detector, whatever the size of the cluster.
 """
 
 from __future__ import annotations
 
 from itertools import count
+from random import Random
 from typing import Any
 
-import numpy as np
 import pytest
 
 from benchmarks import micro
-from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.failure_detector import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
 
 
-def create_detector(endpoints: int, samples: int) -> PhiAccrualFailureDetector:
-    """Return a detector that has ``samples`` intervals of about one second for each endpoint."""
-    windows = ArrivalWindows(size=1000, first_interval_seconds=2.0, interval_seconds_max=2.0)
-    rng = np.random.default_rng(1)
-    for second in range(samples + 1):
-        windows.report(rng.permutation(endpoints), second + float(rng.random()) / 10)
-    return PhiAccrualFailureDetector(threshold=8.0, model=ExponentialModel(), windows=windows)
+def create_detectors(endpoints: int, samples: int) -> list[PhiAccrualFailureDetector]:
+    """Return a detector for each endpoint, with ``samples`` intervals of about one second."""
+    rng, detectors = Random(1), []
+    for _ in range(endpoints):
+        window = ArrivalWindow(first_interval_seconds=2.0, interval_seconds_max=2.0)
+        for second in range(samples + 1):
+            window.report(second + rng.random() / 10)
+        detectors.append(PhiAccrualFailureDetector(8.0, ExponentialModel(), window))
+    return detectors
 
 
 @pytest.mark.parametrize("endpoints", [1000, 10_000])
 def test_check_all(benchmark: Any, endpoints: int) -> None:
-    detector, slots = create_detector(endpoints, 50), np.arange(endpoints, dtype=np.intp)
-    convicted_slots = benchmark(
-        lambda: slots[51.5 - detector.windows.last_arrivals(slots) > detector.timeout_seconds(slots)]
-    )
+    detectors, silence_seconds = create_detectors(endpoints, 50), 1.5
+    overdue = benchmark(lambda: [detector for detector in detectors if silence_seconds > detector.timeout_seconds])
     benchmark.extra_info.update(endpoints=endpoints)
-    assert len(convicted_slots) == 0
+    assert not overdue
 
 
 def test_report_half(benchmark: Any) -> None:
-    detector, slots, seconds = create_detector(1000, 1000), np.arange(0, 1000, 2, dtype=np.intp), count(1001)
-    benchmark(lambda: detector.windows.report(slots, float(next(seconds))))
+    detectors, seconds = create_detectors(500, 1000), count(1001)
+
+    def report() -> None:
+        now = float(next(seconds))
+        for detector in detectors:
+            detector.window.report(now)
+
+    benchmark(report)
     benchmark.extra_info.update(endpoints=1000)
 
 

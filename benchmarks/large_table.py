@@ -1,13 +1,13 @@
-"""Measure the CPU time and memory of one member in a cluster of 1,000 or 10,000 endpoints.
+"""Measure the CPU time and memory of one member in a cluster of 10 to 10,000 endpoints.
 
 Usage: ``python -m benchmarks.large_table [--endpoints N,...] [--json]``
 
 One complete member runs in virtual time and joins through the public API. A single engine with the full table plays
 all other members: it answers exchanges and probes, streams heartbeats, and starts as many exchanges as the member does.
-Each endpoint has nine values, and its heartbeat arrives with a random lag. No values change.
+Each endpoint has eight values, none of which change.
 
 CPU time is that of the member alone. It includes encoding and decoding, but not gRPC, which ``benchmarks.processes``
-covers. ``plain exchange`` is the fallback in which the member sends a digest of every endpoint and applies the reply.
+covers. The engine's part of it is the time in ``GossipEngine.handle``, which is measured in a second idle period.
 Memory is what the member has allocated after joining, measured with ``tracemalloc`` in a separate run.
 """
 
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import statistics
 import time
 import tracemalloc
 from collections import Counter
@@ -25,15 +24,14 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final
-
-import numpy as np
+from unittest import mock
 
 from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
-from benchmarks.states import AGE_SECONDS, INTERVAL_MS, admit_all, build_values
+from benchmarks.engines import CLUSTER_NAME, add_members, create_engine, create_exchange
+from benchmarks.states import AGE_SECONDS, INTERVAL_MS, build_values
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.core.effects import ReplyReceived, Send, SendReply
-from gossiper.core.engine import EngineConfig, GossipEngine
-from gossiper.core.exchange.digests import DigestExchange
+from gossiper.core.effects import Effect, EngineEvent, Send, SendReply
+from gossiper.core.engine import GossipEngine
 from gossiper.core.messages import (
     EchoReply,
     EchoRequest,
@@ -50,31 +48,27 @@ from gossiper.core.messages import (
     VersionedValue,
     WatchRequest,
 )
-from gossiper.core.table import LivenessCode
 from gossiper.core.versions import Now
 from gossiper.metrics import GossipMetrics
 from gossiper.testing import VirtualClock, run
 from gossiper.transport.base import Handler, MessageCoder
 from gossiper.wire import codec
 
-CLUSTER_NAME: Final = "simulation"
 MEMBER: Final = "127.255.0.1:7000"
 LATENCY_SECONDS: Final = 0.003
-#: The most intervals by which a heartbeat that arrives in a digest is behind.
-LAG_INTERVALS_MAX: Final = 30
 JOIN_SECONDS_MAX: Final = 600.0
-#: The time after joining in which the member backs off to its idle rate, and then the time for which it is measured.
-IDLE_SECONDS: Final = 60.0
-PLAIN_EXCHANGES: Final = 9
+#: The time after joining in which the member backs off to its idle rate.
+SETTLE_SECONDS: Final = 60.0
+#: The time for which the idle member is measured.
+IDLE_SECONDS: Final = 600
 ROW_TITLES: Final = {
     "join_seconds": "joining, s",
     "join_cpu_seconds": "joining: CPU, s",
     "join_mb": "joining: MB sent and received",
     "idle_cpu_ms_per_second": "idle: CPU per second, ms",
+    "idle_engine_ms_per_second": "idle: CPU per second in the engine, ms",
     "idle_bytes_per_second": "idle: bytes sent and received per second",
     "idle_exchanges_per_second": "idle: exchanges started and answered per second",
-    "plain_cpu_ms": "plain exchange: CPU, ms",
-    "plain_bytes": "plain exchange: bytes",
     "memory_mb": "memory, MB",
 }
 
@@ -87,24 +81,13 @@ class _OtherMembers:
         self._clock = clock
         self._coder = MessageCoder(GossipMetrics())
         self._handler: Handler
-        self._rng = np.random.default_rng(1)
         self._peer_seconds = 0.0
         rng, now = Random(1), clock()
         names = [f"127.{number >> 16}.{number >> 8 & 255}.{number & 255}:7000" for number in range(1, count + 1)]
         states = [_build_state(number, name, now, rng) for number, name in enumerate(names)]
         self.seed = names[0]
-        self._state = GossipEngine(
-            EngineConfig(cluster_name=CLUSTER_NAME, endpoint=self.seed, interval_ms=INTERVAL_MS),
-            generation=states[0].generation,
-            values={key: value.value for key, value in states[0].values},
-            rng=rng,
-            now=now,
-        ).state
-        self._state.apply(states[1:], self.seed)
-        admit_all(self._state.table)
-        self._state.drain_events()
-        self._slots = self._state.table.used_slots().copy()
-        self._exchange = DigestExchange(self._state, Random(0), compact=True)
+        engine = create_engine(self.seed, states, now)
+        self._state, self._exchange = engine.state, create_exchange(engine)
 
     def read_member_seconds(self) -> float:
         """Return the CPU time of this process, without the time that it spent playing the other members."""
@@ -113,21 +96,14 @@ class _OtherMembers:
     @contextmanager
     def _play(self) -> Iterator[None]:
         start_time = time.process_time()
-        self._state.now = self._clock()
+        self._state.table.now = self._clock()
         yield
-        self._state.drain_events()
         self._peer_seconds += time.process_time() - start_time
 
-    def _advance_heartbeats(self) -> None:
-        table, slots = self._state.table, self._slots
-        lags = self._rng.integers(0, LAG_INTERVALS_MAX, len(slots))
-        heartbeats = int(self._state.now.wall) - table.generation[slots] - lags
-        table.heartbeat[slots] = np.maximum(table.heartbeat[slots], heartbeats)
-
     def _build_sender(self, peer: str) -> Sender:
-        slot = self._state.table.find_slot(peer)
-        assert slot is not None
-        return replace(self._state.sender, endpoint=peer, generation=int(self._state.table.generation[slot]))
+        member = self._state.table.get(peer)
+        assert member is not None
+        return replace(self._state.sender, endpoint=peer, generation=member.generation)
 
     def _build_heartbeat(self, peer: str) -> Heartbeat:
         sender = self._build_sender(peer)
@@ -139,8 +115,7 @@ class _OtherMembers:
             request = codec.DECODERS[kind](data)
             reply: Reply = Receipt()
             if isinstance(request, GossipDigestSyn):
-                self._advance_heartbeats()
-                effects = self._exchange.handle_syn(request)
+                effects, _ = self._exchange.handle_syn(request, 0)
                 ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
                 assert isinstance(ack, GossipDigestAck)
                 reply = replace(ack, sender=self._build_sender(peer))
@@ -149,9 +124,7 @@ class _OtherMembers:
                 heartbeat = self._build_heartbeat(peer)
                 reply = EchoReply(heartbeat.sender, heartbeat.heartbeat)
             elif isinstance(request, GossipDigestAck2 | Rumour):
-                self._state.apply(request.states, MEMBER)
-                if self._state.table.verdict[self._state.table.find_slots((MEMBER,))[0]] == 0:
-                    admit_all(self._state.table)
+                add_members(self._state, request.states)
             reply_data = codec.encode(reply)
         self.totals["bytes"] += len(data) + len(reply_data)
         return reply_data
@@ -163,14 +136,13 @@ class _OtherMembers:
     def start_exchange(self) -> None:
         """Run an exchange that another member starts."""
         with self._play():
-            self._advance_heartbeats()
-            syn = self._exchange.build_syn(MEMBER)
+            syn = self._exchange.build_syn()
             data = codec.encode(syn)
         reply_data = self._coder.handle_request(self._handler, "syn", data, self.seed)
         with self._play():
             ack = codec.decode_reply_to(syn, reply_data)
             assert isinstance(ack, GossipDigestAck)
-            effects = self._exchange.handle_ack(MEMBER, syn, ack)
+            effects, _ = self._exchange.handle_ack(MEMBER, syn, ack, was_fast=True)
             assert not any(isinstance(effect, Send) for effect in effects), "an idle exchange took more than one call"
         self.totals.update(exchanges=1, bytes=len(data) + len(reply_data))
 
@@ -229,8 +201,31 @@ async def _join(others: _OtherMembers, endpoints: int, clock: Callable[[], Now])
 
 
 def _count_alive(member: AsyncGossiper) -> int:
-    table = _get_engine(member).state.table
-    return int(np.count_nonzero(table.in_use & (table.liveness == LivenessCode.ALIVE)))
+    return len(_get_engine(member).state.peers.live) + 1
+
+
+async def _idle(others: _OtherMembers) -> None:
+    for _ in range(IDLE_SECONDS):
+        exchanges = others.totals["exchanges"]
+        await asyncio.sleep(1.0)
+        for _ in range(others.totals["exchanges"] - exchanges):
+            others.start_exchange()
+
+
+async def _measure_engine_seconds(engine: GossipEngine, others: _OtherMembers) -> float:
+    """Return the CPU time that ``engine`` needs for an idle period."""
+    handle, seconds = engine.handle, 0.0
+
+    def handle_and_measure(event: EngineEvent, now: Now) -> list[Effect]:
+        nonlocal seconds
+        start_time = time.process_time()
+        effects = handle(event, now)
+        seconds += time.process_time() - start_time
+        return effects
+
+    with mock.patch.object(engine, "handle", handle_and_measure):
+        await _idle(others)
+    return seconds
 
 
 async def _measure_cpu(endpoints: int) -> Json:
@@ -245,39 +240,23 @@ async def _measure_cpu(endpoints: int) -> Json:
         "join_cpu_seconds": others.read_member_seconds() - cpu_seconds,
         "join_mb": others.totals["bytes"] / 1e6,
     }
-    await asyncio.sleep(IDLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
 
     others.totals.clear()
     cpu_seconds = others.read_member_seconds()
-    for _ in range(int(IDLE_SECONDS)):
-        exchanges = others.totals["exchanges"]
-        await asyncio.sleep(1.0)
-        for _ in range(others.totals["exchanges"] - exchanges):
-            others.start_exchange()
+    await _idle(others)
     result |= {
         "idle_cpu_ms_per_second": 1e3 * (others.read_member_seconds() - cpu_seconds) / IDLE_SECONDS,
         "idle_bytes_per_second": others.totals["bytes"] / IDLE_SECONDS,
         "idle_exchanges_per_second": others.totals["exchanges"] / IDLE_SECONDS,
     }
+    result["idle_engine_ms_per_second"] = (
+        1e3 * await _measure_engine_seconds(_get_engine(member), others) / IDLE_SECONDS
+    )
     assert _count_alive(member) == endpoints, "the member has convicted a healthy endpoint"
-
-    samples = []
-    for _ in range(PLAIN_EXCHANGES):
-        await asyncio.sleep(2.0)
-        samples.append(_measure_plain_exchange(_get_engine(member), others, clock()))
-    result["plain_cpu_ms"], result["plain_bytes"] = map(statistics.median, zip(*samples, strict=True))
     await member.abort()
     gc.unfreeze()
     return result
-
-
-def _measure_plain_exchange(engine: GossipEngine, others: _OtherMembers, now: Now) -> tuple[float, int]:
-    cpu_seconds = others.read_member_seconds()
-    syn = GossipDigestSyn(engine.state.sender, now.wall_ms, engine.state.table.build_digests())
-    data = codec.encode(syn)
-    reply_data = others.answer(others.seed, "syn", data)
-    engine.handle(ReplyReceived(others.seed, syn, codec.decode_reply_to(syn, reply_data)), now)
-    return 1e3 * (others.read_member_seconds() - cpu_seconds), len(data) + len(reply_data)
 
 
 async def _measure_memory(endpoints: int) -> Json:
@@ -285,7 +264,7 @@ async def _measure_memory(endpoints: int) -> Json:
     others = _OtherMembers(endpoints - 1, clock)
     tracemalloc.start()
     member = await _join(others, endpoints, clock)
-    await asyncio.sleep(IDLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     gc.collect()
     size, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -303,7 +282,7 @@ def main() -> None:
     """Run the benchmark and print the results."""
     parser = create_parser(__doc__)
     parser.add_argument(
-        "--endpoints", type=parse_numbers, default="1000,10000", help="table sizes (default: %(default)s)"
+        "--endpoints", type=parse_numbers, default="10,100,1000,10000", help="table sizes (default: %(default)s)"
     )
     options = parser.parse_args()
     cases = [measure(endpoints) for endpoints in options.endpoints]

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, Final
 from unittest import mock
 
-from benchmarks.states import admit_all
+from benchmarks.engines import add_members
 from gossiper import AsyncGossiper, EndpointAlive, EndpointDead, EventsMissed, StateChanged
 from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.versions import Now
@@ -176,10 +176,7 @@ class ConvergedCluster(ObservedCluster):
             clock.behind_seconds = 0.0
             await asyncio.sleep(1.0 / nodes)
         runners = [member._runner for member in self.members]  # noqa: SLF001 - there is no public API for injecting state
-        states = [runner.engine.state.table.build_state(runner.engine.state.local_slot, 0) for runner in runners]
+        states = [runner.engine.state.table.local.build_state() for runner in runners]
         for runner, local_state in zip(runners, states, strict=True):
-            state = runner.engine.state
-            state.now = runner.clock()
-            state.apply((other for other in states if other is not local_state), local_state.endpoint)
-            admit_all(state.table)
-            state.drain_events()
+            runner.engine.state.table.now = runner.clock()
+            add_members(runner.engine.state, [other for other in states if other is not local_state])

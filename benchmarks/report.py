@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.common import ROOT, Json, format_environment
+from benchmarks.exchange import HEARTBEATS, MONITORS, compute_idle_traffic
+from benchmarks.states import Difference
 
 RESULTS: Final = ROOT / "benchmarks" / "results.json"
 DOCUMENTS: Final = (ROOT / "docs" / "measured.md", ROOT / "README.md")
@@ -29,6 +31,12 @@ def group_by_peer(entries: list[Json], size_key: str, value_key: str) -> Series:
     for entry in entries:
         series.setdefault(entry["peer"], {})[entry[size_key]] = entry[value_key]
     return series
+
+
+def select_steady_exchanges(result: Json) -> list[Json]:
+    """Return the cases of ``benchmarks.exchange`` in which the libraries exchange the same gossiped heartbeats."""
+    cases = [case for case in result["cases"] if case["difference"] == Difference.HEARTBEATS]
+    return [case for case in cases if case["peer"] != MONITORS]
 
 
 def collect_idle_cpu(result: Json) -> Series:
@@ -57,7 +65,14 @@ def build_summary(results: Json) -> str:
     def select(series: Series, size: int) -> dict[str, float]:
         return {title: values[size] for title, values in series.items()}
 
-    exchange_bytes, exchange_cpu = (group_by_peer(peers["exchanges"], "endpoints", key) for key in ("bytes", "cpu_us"))
+    def select_exchanges(cases: list[Json], own_title: str, key: str, size: int) -> dict[str, float]:
+        values = select(group_by_peer(cases, "endpoints", key), size)
+        return values | {"gossiper": values[own_title]}
+
+    steady, idle = select_steady_exchanges(results["exchange"]), compute_idle_traffic(results["exchange"]["cases"])
+    idle_bytes = select_exchanges(idle, MONITORS, "bytes_per_second", 1000)
+    exchange_bytes = select_exchanges(steady, HEARTBEATS, "bytes", 1000)
+    exchange_cpu = select_exchanges(steady, HEARTBEATS, "cpu_us", 1000)
     differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 100)
     detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
@@ -73,9 +88,9 @@ def build_summary(results: Json) -> str:
     }
     gossipers, swim = ("Cassandra", "chitchat"), ("memberlist", "kinship")
     rows = [
-        ("Digest exchange, 1,000 members", select(exchange_bytes, 1000), gossipers, format_bytes, min),
-        ("CPU time of that exchange", select(exchange_cpu, 1000), gossipers, "{:,.0f} μs".format, min),
-        ("CPU time of an exchange, 10 members", select(exchange_cpu, 10), gossipers, "{:,.0f} μs".format, min),
+        ("Idle traffic per member and second, 1,000 members", idle_bytes, ("Cassandra",), format_bytes, min),
+        ('One exchange with `failure_detection="heartbeats"`', exchange_bytes, gossipers, format_bytes, min),
+        ("CPU time of that exchange", exchange_cpu, gossipers, "{:,.0f} μs".format, min),
         ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
         ("CPU use of an idle member, one of 100", idle_cpu, swim, "{:.2f} %".format, min),
         ("Finding 100 changed rows in a million", differences, ("Cassandra", "riblt"), format_bytes, min),
@@ -98,6 +113,9 @@ def build_sections(results: Json) -> dict[str, str]:
     """Return the Markdown of each generated section, by name."""
     machine = min((result["environment"] for result in results.values()), key=lambda machine: machine["date"])
     sections = {name: result["markdown"] for name, result in results.items()}
+    for name, result in results.items():
+        if result["environment"]["commit"] != machine["commit"]:
+            sections[name] += f"\n\n> {format_environment(result['environment'])}"
     return sections | {"summary": build_summary(results), "environment": f"> {format_environment(machine)}"}
 
 
@@ -119,7 +137,9 @@ def draw_plot(path: Path, series: Series, title: str, x_label: str, y_label: str
     axes = figure.subplots()
     for (name, values), marker in zip(series.items(), "os^vDx", strict=False):
         points = sorted((size, value) for size, value in values.items() if size)
-        axes.plot(*zip(*points, strict=True), marker=marker, label=name, linewidth=3 if name == "gossiper" else 1.5)
+        axes.plot(
+            *zip(*points, strict=True), marker=marker, label=name, linewidth=3 if name.startswith("gossiper") else 1.5
+        )
     axes.set(title=title, xlabel=x_label, ylabel=y_label, xscale="log", yscale="log" if is_log else "linear")
     sizes = sorted({size for values in series.values() for size in values if size})
     axes.set_xticks(sizes, [f"{size:,}" for size in sizes])
@@ -141,8 +161,8 @@ def draw_plots(results: Json, directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     draw_plot(
         directory / "digest-bytes.svg",
-        group_by_peer(peers["exchanges"], "endpoints", "bytes"),
-        *("Size of one exchange", "Members", "All messages"),
+        group_by_peer(select_steady_exchanges(results["exchange"]), "endpoints", "bytes"),
+        *("Size of one exchange of gossiped heartbeats", "Members", "All messages"),
     )
     draw_plot(
         directory / "repair-bytes.svg",

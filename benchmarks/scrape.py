@@ -15,7 +15,7 @@ from contextlib import closing
 from typing import Final
 
 from benchmarks.common import Json, create_parser, format_table, parse_numbers, print_result
-from benchmarks.states import admit_all
+from benchmarks.engines import add_members
 from gossiper import GossipConfig, Gossiper
 from gossiper.core.messages import EndpointState, VersionedValue
 from gossiper.web import WebPage
@@ -36,10 +36,7 @@ def measure(endpoints: int) -> Json:
             names = (
                 f"127.{number >> 16}.{number >> 8 & 255}.{number & 255}:7000" for number in range(2, endpoints + 1)
             )
-            state.apply(
-                (EndpointState(name, generation, INTERVAL_MS, 1, 0, 16, values) for name in names), "127.0.0.1:1"
-            )
-            admit_all(state.table)
+            add_members(state, [EndpointState(name, generation, INTERVAL_MS, 1, 0, 16, values) for name in names])
         times = []
         for _ in range(SCRAPES):
             start_time = time.perf_counter()

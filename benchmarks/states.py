@@ -1,11 +1,11 @@
-"""Snapshots of two nodes in a steady-state cluster just before they gossip, used as input for every library.
+"""Snapshots of two nodes just before they gossip, used as input for every library.
 
-In a steady state only heartbeats change, and an exchange leaves both nodes with the newer heartbeat of each endpoint.
-Only that is simulated, for one minute of rounds with random phases and Cassandra's peer selection. Every node has
-published eight values at startup and LOAD later. Uptimes are up to 30 days, because a new cluster has smaller numbers,
-which take fewer bytes to encode.
+In a steady state of Cassandra only heartbeats change, and an exchange leaves both nodes with the newer heartbeat of
+each endpoint. That is simulated for one minute of rounds, with random phases and Cassandra's peer selection. The other
+differences start from two nodes that have just exchanged those heartbeats. Every node has published seven values at
+startup and LOAD later. Uptimes are up to 30 days, because a new cluster has smaller numbers, which take fewer bytes.
 
-``python -m benchmarks.states N`` prints the snapshot as JSON. It contains ``cluster_name``, ``as_of_ms`` (the wall
+``python -m benchmarks.states N`` prints a snapshot as JSON. It contains ``cluster_name``, ``as_of_ms`` (the wall
 clock of ``a``), and the nodes ``a`` and ``b``, each with an ``endpoint`` and a ``view``. A view lists each endpoint's
 ``generation`` (epoch seconds), ``heartbeat`` (ticks), ``states_version`` and ``values``. Each value has a ``key``, a
 ``version`` (tick * 16 + counter) and a ``value``.
@@ -17,15 +17,15 @@ import json
 import math
 import sys
 import uuid
+from enum import StrEnum
+from functools import lru_cache
 from random import Random
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossiper.core.engine import CAPABILITIES
-from gossiper.core.messages import PROTOCOL_VERSION
-from gossiper.core.table import EndpointTable, LivenessCode
+from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, VersionedValue
 from gossiper.core.versions import version_of
 
 EPOCH_SECONDS: Final = 1_700_000_000.0
@@ -39,9 +39,59 @@ CLOCK_ERROR_SECONDS: Final = 0.05
 Json = dict[str, Any]
 
 
-def build_snapshot(endpoints: int, seed: int = 1) -> Json:
-    """Return the cluster views of two nodes. The same seed always produces the same snapshot."""
-    rng = Random(f"{seed}/rounds")
+class Difference(StrEnum):
+    """The ways in which the views of the two nodes can differ."""
+
+    NONE = "equal"
+    HEARTBEATS = "heartbeats differ"
+    """The steady state of a cluster that gossips heartbeats."""
+    ONE_VALUE = "one value differs"
+    """The initiator has a newer value of a third member, which takes the most messages."""
+    ALL_VALUES = "all members differ"
+    """Each node has a newer value of half of the members."""
+
+
+def build_snapshot(endpoints: int, difference: Difference = Difference.HEARTBEATS) -> Json:
+    """Return the cluster views of two nodes. The same arguments always produce the same snapshot."""
+    snapshot = _build_steady_snapshot(endpoints)
+    if difference is Difference.HEARTBEATS:
+        return snapshot
+    owners = {snapshot[side]["endpoint"]: side for side in "ab"}
+    pairs = zip(snapshot["a"]["view"], snapshot["b"]["view"], strict=True)
+    entries = [max(pair, key=lambda entry: entry["heartbeat"]) for pair in pairs]
+    names = [entry["endpoint"] for entry in entries]
+    holders: dict[str, str] = {}  # The side that has a newer value, by endpoint.
+    if difference is Difference.ONE_VALUE:
+        holders = {next(name for name in names if name not in owners): "a"}
+    elif difference is Difference.ALL_VALUES:
+        holders = {name: "ab"[index % 2] for index, name in enumerate(names)} | owners
+
+    def build_side(side: str) -> Json:
+        view = [_change_load(entry) if holders.get(entry["endpoint"]) == side else entry for entry in entries]
+        return {"endpoint": snapshot[side]["endpoint"], "view": view}
+
+    return snapshot | {side: build_side(side) for side in "ab"}
+
+
+def _change_load(entry: Json) -> Json:
+    """Return the entry of a view after its owner has published a new LOAD with its next heartbeat."""
+    heartbeat, (*values, load) = entry["heartbeat"] + 1, entry["values"]
+    version = version_of(heartbeat, 0)
+    values.append(load | {"version": version, "value": f"{float(load['value']) + 1:.1f}"})
+    return entry | {"heartbeat": heartbeat, "states_version": version, "values": values}
+
+
+def parse_state(entry: Json) -> EndpointState:
+    """Return the state that an entry of a view describes."""
+    values = tuple((value["key"], VersionedValue(value["version"], value["value"])) for value in entry["values"])
+    return EndpointState(
+        entry["endpoint"], entry["generation"], INTERVAL_MS, entry["heartbeat"], 0, entry["states_version"], values
+    )
+
+
+@lru_cache(maxsize=1)
+def _build_steady_snapshot(endpoints: int) -> Json:
+    rng = Random("1/rounds")
     start_times = np.array([rng.uniform(0.0, 2.0) for _ in range(endpoints)])
     heartbeats = _simulate_rounds(start_times, rng)
     # The node with the earliest phase starts the next round and increments its heartbeat.
@@ -53,7 +103,7 @@ def build_snapshot(endpoints: int, seed: int = 1) -> Json:
     clock_errors = [rng.gauss(0.0, CLOCK_ERROR_SECONDS) for _ in range(endpoints)]
     generations = [math.floor(EPOCH_SECONDS + start_times[node] + clock_errors[node]) for node in range(endpoints)]
 
-    rng = Random(f"{seed}/age")
+    rng = Random("1/age")
     order = sorted(range(endpoints), key=names.__getitem__)
     ages = {node: rng.randrange(*AGE_SECONDS) for node in order}
     for node in order:
@@ -76,19 +126,10 @@ def build_snapshot(endpoints: int, seed: int = 1) -> Json:
     return {"cluster_name": "simulation", "as_of_ms": round(as_of * 1000), "a": build_view(a), "b": build_view(b)}
 
 
-def admit_all(table: EndpointTable) -> None:
-    """Mark every endpoint in ``table`` as admitted and alive, as if it had replied to a probe."""
-    slots = table.used_slots()
-    for slot in slots.tolist():
-        table.set_liveness(slot, LivenessCode.ALIVE)
-    table.verdict[slots] = 1
-    table.needs_probe[slots] = False
-
-
-def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[np.int64]:
+def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[np.int8]:
     """Return the heartbeat that each node (row) has for each endpoint (column). Nodes 0 and 1 are the seeds."""
     nodes = len(start_times)
-    heartbeats = np.ones((nodes, nodes), dtype=np.int64)
+    heartbeats = np.ones((nodes, nodes), dtype=np.int8)
     for second in range(3, ROUNDS + 3):
         for node in np.argsort(start_times % 1.0, kind="stable").tolist():
             heartbeats[node, node] = second - int(start_times[node])
@@ -100,10 +141,10 @@ def _simulate_rounds(start_times: NDArray[np.float64], rng: Random) -> NDArray[n
 def _select_peers(node: int, nodes: int, rng: Random) -> list[int]:
     """Select a random peer and occasionally a seed, as Cassandra does."""
     rng.random()  # Removing this draw would change the snapshots, and with them the published figures.
-    others = [other for other in range(nodes) if other != node]
     seeds = [seed for seed in range(min(2, nodes - 1)) if seed != node]
-    peers = [others[rng.randrange(len(others))]]
-    if seeds and peers[0] not in seeds and rng.random() <= len(seeds) / len(others):
+    index = rng.randrange(nodes - 1)
+    peers = [index if index < node else index + 1]
+    if seeds and peers[0] not in seeds and rng.random() <= len(seeds) / (nodes - 1):
         peers.append(seeds[rng.randrange(len(seeds))])
     return peers
 
@@ -116,7 +157,6 @@ def build_values(node: int, name: str, rng: Random) -> list[Json]:
         "RACK": f"rack{node % 3}",
         "RELEASE_VERSION": "simulated",
         "NET_VERSION": str(PROTOCOL_VERSION),
-        "CAPABILITIES": CAPABILITIES,
         "HOST_ID": str(uuid.UUID(int=rng.getrandbits(128), version=4)),
         "INTERNAL_ADDRESS_AND_PORT": name,
         "STATUS": "NORMAL",

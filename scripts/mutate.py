@@ -35,6 +35,11 @@ TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector_rules.py"),
     "monitors": ("gossiper/core/liveness/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
+    "investigator": ("gossiper/core/liveness/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
+    "peers": (
+        "gossiper/core/liveness/peers.py",
+        f"gossiper/core/test_liveness_transitions.py gossiper/core/test_verdicts.py {LIVENESS_TESTS}",
+    ),
     "watches": ("gossiper/core/liveness/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),

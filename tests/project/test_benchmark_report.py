@@ -66,6 +66,23 @@ def test_results_of_another_commit_are_not_reused(fake_run: FakeRun) -> None:
     assert sorted(fake_run.calls) == sorted(2 * runner.NAMES)
 
 
+def test_named_benchmarks_replace_only_their_own_results(fake_run: FakeRun) -> None:
+    assert runner.main() == 0
+    fake_run.commit, fake_run.calls = "abcdefabcd", []
+    sys.argv.append("exchange")
+    assert runner.main() == 0
+    commits = {name: result["environment"]["commit"] for name, result in json.loads(report.RESULTS.read_text()).items()}
+    assert commits == dict.fromkeys(runner.NAMES, "0123456789") | {"exchange": "abcdefabcd"}
+    assert fake_run.calls == ["exchange"]
+
+
+def test_named_benchmarks_are_rejected_if_another_has_no_result(fake_run: FakeRun) -> None:
+    sys.argv.append("exchange")
+    with pytest.raises(SystemExit):
+        runner.main()
+    assert not fake_run.calls
+
+
 def test_real_time_is_not_measured_on_a_busy_machine(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "measure_busy_share", lambda: 0.5)
     assert runner.main() == 1

@@ -14,10 +14,11 @@ from typing import Any
 
 import pytest
 
-from benchmarks import detection, micro, process_cluster, processes, spread, store
+from benchmarks import detection, exchange, process_cluster, processes, spread, store
 from benchmarks.common import ROOT, print_result, read_cpu_seconds
 from benchmarks.members import imitate_cassandra
-from benchmarks.peers import __main__ as peers
+from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST
+from benchmarks.states import Difference, build_snapshot
 from gossiper.testing import run as run_virtual
 
 pytestmark = pytest.mark.slow
@@ -33,10 +34,26 @@ def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
     return result
 
 
-def test_compact_exchange_is_smaller_than_plain() -> None:
-    compact, plain = run_benchmark("exchange", "-k", "10-")["cases"]
-    assert 100 < compact["bytes"] < 200 < plain["bytes"]
-    assert compact["microseconds"] > 0
+def test_exchange_counts_every_round_trip_in_both_modes() -> None:
+    cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
+    for mode in exchange.MODES:
+        assert [case["calls"] for case in cases if case["peer"] == mode] == [1, 1, 3, 3]
+    assert min(case["cpu_us"] for case in cases) > 0
+
+
+@pytest.mark.parametrize(
+    ("mode", "difference", "bytes_max"),
+    [
+        ("monitors", Difference.NONE, 150),
+        ("monitors", Difference.ONE_VALUE, 2_000),
+        ("heartbeats", Difference.HEARTBEATS, 3_000),
+    ],
+)
+def test_exchange_of_a_thousand_members_stays_small(mode: str, difference: Difference, bytes_max: int) -> None:
+    pair = exchange.EnginePair(build_snapshot(1000, difference), mode)
+    assert pair.is_converged() == (difference is Difference.NONE)
+    assert sum(pair.synchronize()) <= bytes_max
+    assert pair.is_converged()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
@@ -150,7 +167,7 @@ def test_cold_start_counts_requests_connections_and_heartbeats() -> None:
 
 def test_member_joins_a_large_table_and_keeps_exchanging() -> None:
     (case,) = run_benchmark("large_table", "--endpoints", "300")["cases"]
-    assert case["idle_bytes_per_second"] / case["idle_exchanges_per_second"] < case["plain_bytes"] / 10
+    assert case["idle_bytes_per_second"] / case["idle_exchanges_per_second"] < 150
     assert min(case.values()) > 0
 
 
@@ -195,15 +212,11 @@ def test_push_pull_needs_fewer_rounds_than_push() -> None:
 
 
 def test_peer_benchmarks_are_skipped_if_tools_are_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda _tool: None)
-    monkeypatch.setattr(micro, "run", lambda *_: [{"endpoints": 10, "bytes": 147, "microseconds": 234.0}])
-    result = peers.measure_exchanges([10], tmp_path)
-    assert result == [{"peer": "gossiper", "endpoints": 10, "bytes": 147, "cpu_us": 234.0}]
+    cases = exchange.measure([10], 1, [CASSANDRA, CHITCHAT, MEMBERLIST])
+    assert {case["peer"] for case in cases} == set(exchange.MODES)
     assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
-    text = peers.format_result({"exchanges": result, "rows": 10, "differences": []})
-    assert "| gossiper | 147 |" in text
-    assert "| gossiper | 234 |" in text
-    print_result({}, text, as_json=False)
+    print_result({}, exchange.format_result(cases), as_json=False)
     assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)

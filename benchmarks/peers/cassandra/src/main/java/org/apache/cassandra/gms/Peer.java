@@ -38,8 +38,11 @@ import org.apache.cassandra.utils.MerkleTrees;
 public final class Peer {
     private static final ThreadMXBean THREADS = ManagementFactory.getThreadMXBean();
     private static final int VERSION = MessagingService.current_version;
-    private static final int WARM_UPS = 3000;
-    private static final int EXCHANGES = 300;
+    /** The JIT compiler needs this many exchanges. After a tenth, a small one still takes several times as long. */
+    private static final int WARM_UPS_MAX = 30_000;
+    /** The limit on the digests of a warm-up, which shortens that of a large cluster. */
+    private static final int WARM_UP_DIGESTS = 3_000_000;
+    private static final int EXCHANGES_MAX = 300;
     private static final int DEPTH = 15;
 
     public static void main(String[] arguments) throws Exception {
@@ -119,17 +122,28 @@ public final class Peer {
         var viewA = parseStates(input.get("a").get("view"));
         var viewB = parseStates(input.get("b").get("view"));
         Gossiper a = new Gossiper(false), b = new Gossiper(false);
-        long[] cpuTimes = new long[EXCHANGES];
+        int warmUps = Math.min(WARM_UPS_MAX, WARM_UP_DIGESTS / viewA.size());
+        int exchanges = Math.min(EXCHANGES_MAX, warmUps / 10 + 1);
+        long[] cpuTimes = new long[exchanges];
         int bytes = 0;
-        for (int number = -WARM_UPS; number < EXCHANGES; number++) {
+        for (int number = -warmUps; number < exchanges; number++) {
             reset(a, viewA);
             reset(b, viewB);
             long start = THREADS.getCurrentThreadCpuTime();
             bytes = runExchange(a, b, makeGossipDigest);
             if (number >= 0) cpuTimes[number] = THREADS.getCurrentThreadCpuTime() - start;
         }
+        for (InetAddressAndPort endpoint : viewA.keySet()) {
+            EndpointState stateA = a.endpointStateMap.get(endpoint), stateB = b.endpointStateMap.get(endpoint);
+            if (stateA.getHeartBeatState().getHeartBeatVersion() != stateB.getHeartBeatState().getHeartBeatVersion()
+                    || !stateA.getApplicationState(ApplicationState.LOAD).value
+                            .equals(stateB.getApplicationState(ApplicationState.LOAD).value)) {
+                System.err.println("error: the nodes still disagree about " + endpoint);
+                System.exit(1);
+            }
+        }
         Arrays.sort(cpuTimes);
-        System.out.printf("{\"bytes\": %d, \"cpu_us\": %.1f}%n", bytes, cpuTimes[EXCHANGES / 2] / 1e3);
+        System.out.printf("{\"bytes\": %d, \"cpu_us\": %.1f}%n", bytes, cpuTimes[exchanges / 2] / 1e3);
     }
 
     private static int treeBytes(byte[] file) throws Exception {
