@@ -46,7 +46,7 @@ format: setup-dev  ## Format the code and apply the linter's safe fixes
 	@$(PYTHON_IN_VENV) -m ruff check --fix-only --quiet
 	@$(PYTHON_IN_VENV) -m ruff format
 
-generate: setup-dev  ## Regenerate the protobuf code and the metrics reference
+generate: setup-dev  ## Regenerate the protobuf code, the metrics reference and the liveness diagram
 	@$(PYTHON_IN_VENV) -m scripts.generate
 
 setup:  ## Create .venv with the runtime dependencies, unless it is up to date

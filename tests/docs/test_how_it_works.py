@@ -1,25 +1,32 @@
-"""Runs the worked example of docs/how-it-works.md on two engines."""
+"""Runs the worked example of docs/how-it-works.md on two engines, and checks its diagram of liveness."""
 
 from __future__ import annotations
 
 import re
-from random import Random
 
-from compact_pairs import NOW, WALL, A, B, build_first_syn, get_known_states, push_states, run_exchange, time_after
+import pytest
 from pages import find_code_blocks, read_page
 
-from gossiper.core.effects import RoundDue
-from gossiper.core.engine import EngineConfig, GossipEngine
+from benchmarks.engines import create_engine, create_exchange
+from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
+from gossiper.core.engine import GossipEngine
+from gossiper.core.liveness.peers import TRANSITIONS, Action, Trigger
+from gossiper.core.member import LivenessState, Member
 from gossiper.core.messages import (
-    DigestColumns,
+    ALL_BUCKETS,
     EndpointState,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
-    GossipDigestSyn,
+    Liveness,
     VersionedValue,
 )
+from gossiper.core.versions import Now
+from scripts.liveness_diagram import render_diagram
 
 DOCUMENT = read_page("how-it-works.md")
+A, B = "10.0.0.1:7000", "10.0.0.2:7000"
+NOW = Now(1000.0, 1_700_000_000.0)
 
 
 def parse_table(*header: str) -> list[list[str]]:
@@ -31,62 +38,64 @@ def parse_table(*header: str) -> list[list[str]]:
 def parse_copies(holder: str) -> list[EndpointState]:
     """Return the states that node A or B holds at the start of the worked example."""
     states = []
-    for endpoint, node, generation, heartbeat, text in parse_table(
-        "Endpoint", "Copy on", "Generation", "Heartbeat", "Values"
-    ):
+    for endpoint, node, generation, text in parse_table("Endpoint", "Copy on", "Generation", "Values"):
         found = re.findall(r"`(\w+)=(\w+)@(\d+)`", text)
         values = tuple((key, VersionedValue(int(version), value)) for key, value, version in found)
-        version = max(value.version for _, value in values)
+        version, heartbeat = max(value.version for _, value in values), int(NOW.wall) - int(generation)
         if node == holder:
-            states.append(EndpointState(endpoint.strip("`"), int(generation), 1000, int(heartbeat), 0, version, values))
+            states.append(EndpointState(endpoint.strip("`"), int(generation), 1000, heartbeat, 0, version, values))
     return states
 
 
-def build_engine(endpoint: str, copies: list[EndpointState]) -> GossipEngine:
-    """Build the engine at ``endpoint``, and check that it holds exactly ``copies``."""
-    (local,) = (state for state in copies if state.endpoint == endpoint)
-    engine = GossipEngine(
-        EngineConfig(cluster_name="c", endpoint=endpoint, interval_ms=1000),
-        generation=local.generation,
-        values={key: value.value for key, value in local.values},
-        rng=Random(1),
-        now=time_after(local.generation - WALL),
+def format_digests(digests: tuple[GossipDigest, ...], kind: str, version_name: str) -> list[str]:
+    return sorted(
+        f"{kind} {digest.endpoint} generation={digest.generation} {version_name}={digest.states_version}"
+        for digest in digests
     )
-    engine.handle(RoundDue(), NOW)
-    push_states(engine, [state for state in copies if state is not local])
-    assert get_known_states(engine) == {
-        state.endpoint: (state.generation, state.heartbeat, state.states_version, dict(state.values))
-        for state in copies
-    }
-    return engine
-
-
-def format_digests(columns: DigestColumns, template: str) -> list[str]:
-    rows = zip(columns.endpoints, columns.generations, columns.heartbeats, columns.states_versions, strict=True)
-    return [template.format(*row) for row in rows]
 
 
 def format_states(states: tuple[EndpointState, ...]) -> list[str]:
-    return [
-        f"state {state.endpoint} generation={state.generation} heartbeat={state.heartbeat} "
+    return sorted(
+        f"state {state.endpoint} generation={state.generation} "
         + " ".join(f"{key}={value.value}@{value.version}" for key, value in state.values)
         for state in states
-    ]
+    )
+
+
+def collect_states(engine: GossipEngine) -> dict[str, EndpointState]:
+    return {member.endpoint: member.build_state() for member in engine.state.table}
 
 
 def test_worked_example_matches_the_engine() -> None:
-    first, second = build_engine(A, parse_copies("A")), build_engine(B, parse_copies("B"))
-    syn, ack, ack2 = run_exchange(first, second, syn=build_first_syn(first, plain=True)).messages
-    assert isinstance(syn, GossipDigestSyn)
+    first, second = create_engine(A, parse_copies("A"), NOW), create_engine(B, parse_copies("B"), NOW)
+    syn = create_exchange(first).build_syn(ALL_BUCKETS)
+    (ack,) = (effect.reply for effect in second.handle(RequestReceived(syn), NOW) if isinstance(effect, SendReply))
     assert isinstance(ack, GossipDigestAck)
-    assert isinstance(ack2, GossipDigestAck2)
-    digest = "digest {0} generation={1} heartbeat={2} states_version={3}"
-    request = "request {0} generation={1} after_version={3}"
+    sent = [effect.request for effect in first.handle(ReplyReceived(B, syn, ack), NOW) if isinstance(effect, Send)]
+    (ack2,) = (request for request in sent if isinstance(request, GossipDigestAck2))
+    second.handle(RequestReceived(ack2), NOW)
     documented = [re.sub(" +", " ", block).splitlines() for block in find_code_blocks("how-it-works.md", "text")]
     assert documented == [
-        format_digests(syn.digests, digest),
-        format_digests(ack.heartbeats, digest) + format_states(ack.states) + format_digests(ack.requests, request),
+        format_digests(syn.digests, "digest", "states_version"),
+        format_states(ack.states) + format_digests(ack.requests, "request", "after_version"),
         format_states(ack2.states),
     ]
-    assert get_known_states(first) == get_known_states(second)
-    assert "queue" not in get_known_states(second)["10.0.0.5:7000"][3]
+    assert collect_states(first) == collect_states(second)
+    assert collect_states(second)["10.0.0.5:7000"].get("queue") is None
+
+
+def test_table_of_states_gives_the_liveness_that_applications_see() -> None:
+    documented = {name: Liveness[seen.upper()] for name, seen, _ in parse_table("State", "Liveness", "Meaning")}
+    assert documented == {state.name: Member(A, 1, 1000, 0.0, state=state).liveness for state in LivenessState}
+
+
+def test_diagram_shows_every_transition() -> None:
+    diagram = render_diagram(TRANSITIONS)
+    for omitted in (key for key in TRANSITIONS if key[1] is not Trigger.STOP):
+        assert render_diagram({key: value for key, value in TRANSITIONS.items() if key != omitted}) != diagram
+
+
+@pytest.mark.parametrize("target", [LivenessState.SUSPECT, LivenessState.STOPPED])
+def test_diagram_rejects_a_transition_that_it_cannot_draw(target: LivenessState) -> None:
+    with pytest.raises(ValueError, match=target.name):
+        render_diagram({**TRANSITIONS, (LivenessState.UNKNOWN, Trigger.DOUBT): (target, Action.NONE)})
