@@ -210,7 +210,8 @@ class ClusterState:
         if not solicited and any(state.endpoint not in self.table for state in states):
             room = self._make_room_for_unconfirmed()
             size_max = min(size_max, len(self.table) + room)
-        accepts_verdicts = solicited or self.is_live_member(sender)
+        # Without monitors, nobody could outbid a forged admission.
+        accepts_verdicts = self.table.has_verdicts and (solicited or self.is_live_member(sender))
         updated_count = 0
         for state in sorted(states, key=_get_apply_order):
             if reason := self._find_invalidity(state) or self._find_exclusion(state, sender, size_max):

@@ -209,7 +209,7 @@ class DigestExchange:
         if ack.heartbeats is not None:
             self._detection.unpack_heartbeats(ack.heartbeats, syn.buckets, ack.as_of_ms, endpoint)
         if ack.bucket_checksums and not syn.buckets.indexes:
-            return self._list_differing_buckets(ack), False
+            return self._list_differing_buckets(called_peer, ack), False
         updated_count = state.apply(ack.states, endpoint)
         if endpoint == called_peer and self._has_local_state(syn, ack):  # Only the called address is authenticated.
             state.record_peer_knowledge(self._table.get(endpoint), syn.sender.generation, syn.local_version)
@@ -221,11 +221,11 @@ class DigestExchange:
             effects.append(Send(endpoint, self.build_syn(syn.buckets)))
         return effects, bool(ack.requests or ack.deferred)
 
-    def _list_differing_buckets(self, ack: GossipDigestAck) -> list[Effect]:
+    def _list_differing_buckets(self, called_peer: str, ack: GossipDigestAck) -> list[Effect]:
         table, total = self._table, len(ack.bucket_checksums)
         checksums = table.get_bucket_checksums(total)
         indexes = tuple(index for index in range(total) if checksums[index] != ack.bucket_checksums[index])
-        if table.local.address_hash % total not in indexes:
+        if ack.sender.endpoint == called_peer and table.local.address_hash % total not in indexes:
             peer = table.get(ack.sender.endpoint, ack.sender.generation)
             self._state.record_peer_knowledge(peer, table.local.generation, table.local.states_version)
         if not indexes:  # An update has arrived in the meantime.
@@ -257,12 +257,14 @@ def _compare_counters(member: Member, digest: GossipDigest, differences: _Differ
     local = member.build_digest()
     if digest == local:
         return
-    if digest.states_version > local.states_version or digest.verdict > local.verdict:
+    # The digest of an admitted member omits the heartbeat, although its watcher knows a later one than its convictor.
+    hides_heartbeat = digest.verdict % 2 == 1 and local.heartbeat > 0
+    if digest.states_version > local.states_version or digest.verdict > local.verdict or hides_heartbeat:
         differences.requests.append(GossipDigest(member.endpoint, member.generation, member.states_version))
     if digest.heartbeat > member.heartbeat:
         differences.newer_heartbeats.append((member, digest.heartbeat))
     is_outdated = digest.states_version < local.states_version or digest.verdict < local.verdict
-    if is_outdated or digest.heartbeat < local.heartbeat:
+    if is_outdated or 0 < digest.heartbeat < member.heartbeat:
         differences.to_send.append((member, digest.states_version))
     differences.has_updates |= is_outdated
 
