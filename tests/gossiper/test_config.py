@@ -39,7 +39,7 @@ def collect_problems(**settings: Any) -> list[str]:
         ({"listen": "0.0.0.0:1"}, r"advertise: required.*0\.0\.0\.0:1"),
         ({"host_id": "7"}, "host_id: .*UUID.*'7'"),
         ({"min_members": 0}, "min_members: .*0"),
-        ({"digest_form": "short"}, "digest_form: .*compact.*'short'"),
+        ({"failure_detection": "short"}, "failure_detection: .*monitors.*'short'"),
         ({"quiet_keys": ("a b",)}, "quiet_keys: .*'a b'"),
     ],
 )

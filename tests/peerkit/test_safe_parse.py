@@ -66,6 +66,6 @@ def test_message_with_too_many_fields_is_rejected_before_parsing(data: bytes) ->
 
 
 def test_long_packed_list_is_rejected_before_parsing() -> None:
-    data = pb.GossipDigestSyn(compact=pb.CompactDigests(escapes=bytes(4_000_000))).SerializeToString()
+    data = pb.GossipDigestSyn(heartbeats=pb.HeartbeatColumn(lags=bytes(4_000_000))).SerializeToString()
     with pytest.raises(DecodeError, match="fields"):
         parse(pb.GossipDigestSyn, data)

@@ -6,7 +6,9 @@ seed. Each test checks one rule in isolation. The simulation tests explore compl
 
 from __future__ import annotations
 
-import numpy as np
+from dataclasses import replace
+from typing import Any
+
 import pytest
 from engine_cluster import WALL, Cluster
 
@@ -14,22 +16,24 @@ from gossiper.core.effects import (
     Count,
     Publish,
     Published,
+    ReplyReceived,
     RequestReceived,
     RoundDue,
+    Send,
     SendReply,
     ShutdownRequested,
     Warn,
 )
-from gossiper.core.exchange.digests import resolve_requests
 from gossiper.core.messages import (
-    DigestColumns,
+    ALL_BUCKETS,
+    EchoReply,
     EchoRequest,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
     Receipt,
     Rumour,
-    Sender,
 )
 from gossiper.core.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
 from gossiper.errors import PeerProtocolError, PublishError
@@ -108,9 +112,10 @@ def test_late_heartbeat_of_dead_peer_triggers_one_probe_per_node() -> None:
     del cluster.engines[C]
     cluster.run(40)
     state = cluster.engines[A].state
-    slots = state.table.find_slots((C,))
+    member = state.table.get(C)
+    assert member is not None
     assert cluster.get_view(A)[C][1] == "down"
-    state.apply_heartbeats(slots, state.table.heartbeat[slots] + 1, B)
+    state.apply_heartbeat(member, member.heartbeat + 1, B)
     cluster.sent_counts.clear()
     for _ in range(5):
         cluster.dispatch(A, RoundDue())
@@ -118,19 +123,37 @@ def test_late_heartbeat_of_dead_peer_triggers_one_probe_per_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sender", "reason"),
-    [(Sender("test", 1, B, 1), "protocol_version"), (Sender("test", 2, A, 1), "own_endpoint")],
+    ("change", "reason"),
+    [
+        ({"protocol_version": 1}, "protocol_version"),
+        ({"endpoint": A, "generation": 1}, "own_endpoint"),
+        ({"failure_detection": "monitors"}, "failure_detection"),
+    ],
 )
-def test_invalid_sender_is_rejected(sender: Sender, reason: str) -> None:
-    with pytest.raises(PeerProtocolError, match=reason):
-        Cluster(1).dispatch(A, RequestReceived(EchoRequest(sender, 1)))
+def test_invalid_sender_is_rejected(change: dict[str, Any], reason: str) -> None:
+    cluster = Cluster(2, failure_detection="heartbeats")
+    sender = replace(cluster.engines[B].state.sender, **change)
+    with pytest.raises(PeerProtocolError) as caught:
+        cluster.dispatch(A, RequestReceived(EchoRequest(sender, 1)))
+    assert caught.value.reason == reason
+
+
+@pytest.mark.parametrize("failure_detection", ["monitors", "heartbeats"])
+@pytest.mark.parametrize(("step", "liveness"), [(-2, "unknown"), (0, "alive"), (2, "unknown")])
+def test_only_a_probe_reply_in_the_known_generation_counts(failure_detection: str, step: int, liveness: str) -> None:
+    cluster = Cluster(2, failure_detection=failure_detection)
+    engine, peer = cluster.engines[A], cluster.engines.pop(B)
+    engine.state.apply([peer.state.table.local.build_state()], B)
+    reply = EchoReply(replace(peer.state.sender, generation=peer.generation + step), 99)
+    engine.handle(ReplyReceived(B, EchoRequest(engine.state.sender, peer.generation + step), reply), cluster.now)
+    assert cluster.get_view(A)[B][1] == liveness
 
 
 def test_future_generations_from_all_peers_warn_about_local_clock() -> None:
     cluster = Cluster(1)
-    digests = DigestColumns.from_tuples([(f"10.0.1.{n}:7000", int(WALL) + 10**8, 1, 16) for n in range(3)])
-    sender = Sender("test", 2, "10.0.1.0:7000", int(WALL) + 10**8)
-    effects = cluster.dispatch(A, RequestReceived(GossipDigestSyn(sender, 0, digests)))
+    digests = tuple(GossipDigest(f"10.0.1.{n}:7000", int(WALL) + 10**8, 16) for n in range(3))
+    sender = replace(cluster.engines[A].state.sender, endpoint="10.0.1.0:7000", generation=int(WALL) + 10**8)
+    effects = cluster.dispatch(A, RequestReceived(GossipDigestSyn(sender, 0, 0, ALL_BUCKETS, digests)))
     assert [effect.key for effect in effects if isinstance(effect, Warn)] == ["own_clock"]
     assert Count("gossiper_refused_entries_total", "invalid_generation", 3) in effects
     ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
@@ -142,14 +165,14 @@ def test_request_for_older_generation_returns_full_state() -> None:
     """The reply contains the full state. Cassandra sends a delta instead, which leaves a gap."""
     cluster = Cluster(2)
     cluster.run(4)
-    engine = cluster.engines[A]
-    slot = engine.state.table.find_slot(B)
-    assert slot is not None
-    current = int(engine.state.table.generation[slot])
-    older_request = DigestColumns.from_tuples([(B, current - 1, 5, 10**6), (B.replace("1:", "9:"), 1, 1, 1)])
-    assert resolve_requests(engine.state, older_request) == [(slot, 0)]
-    newer_request = DigestColumns.from_tuples([(B, current + 1, 5, 0)])
-    assert resolve_requests(engine.state, newer_request) == []
+    engine, peer = cluster.engines[A], cluster.engines[B]
+    syn = GossipDigestSyn(engine.state.sender, 0, buckets=ALL_BUCKETS)
+    for step, expected in [(-1, [(B, 0)]), (1, [])]:
+        requests = (GossipDigest(B, peer.generation + step, 10**6), GossipDigest(C, 1))
+        ack = GossipDigestAck(peer.state.sender, 0, requests=requests)
+        sends = [e.request for e in engine.handle(ReplyReceived(B, syn, ack), cluster.now) if isinstance(e, Send)]
+        states = [state for ack2 in sends if isinstance(ack2, GossipDigestAck2) for state in ack2.states]
+        assert [(state.endpoint, state.from_version) for state in states] == expected
 
 
 def test_tick_version_and_generation_arithmetic() -> None:
@@ -169,29 +192,10 @@ def test_ack2_reply_reports_whether_states_were_new() -> None:
     cluster.run(4)
     engine = cluster.engines[B]
     cluster.dispatch(B, Publish({"a": "1"}, 1))
-    states = (engine.state.table.build_state(engine.state.local_slot, 0),)
-    push = GossipDigestAck2(Sender("test", 2, B, engine.generation), states)
+    states = (engine.state.table.local.build_state(),)
+    push = GossipDigestAck2(engine.state.sender, states)
     for expected in (1, 0):
         replies = [
             effect.reply for effect in cluster.dispatch(A, RequestReceived(push)) if isinstance(effect, SendReply)
         ]
         assert replies == [Receipt(expected)]
-
-
-def test_table_clears_and_reuses_slots() -> None:
-    table = Cluster(3).engines[A].state.table
-    slot = table.add("10.1.1.1:1")
-    table.heartbeat[slot] = 9
-    table.received_from[0] = slot
-    table.remove("10.1.1.1:1")
-    assert table.received_from[0] == -1
-    assert table.add("10.1.1.2:1") == slot
-    assert table.heartbeat[slot] == 0
-    for number in range(100):
-        table.add(f"10.2.0.{number}:1")
-    assert len(table) == 102
-    table.generation[:50] = 1
-    assert len(table.build_digests()) == 50, "slots without a generation should have no digest"
-    assert np.array_equal(table.find_slots(("10.1.1.2:1", "nobody:1")), [slot, -1])
-    with pytest.raises(ValueError, match="already"):
-        table.add("10.1.1.2:1")

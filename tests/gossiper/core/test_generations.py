@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from engine_cluster import create_engine
 
 from gossiper.core.effects import (
     EnableRequested,
@@ -21,9 +22,9 @@ from gossiper.core.effects import (
 from gossiper.core.engine import EngineConfig, GossipEngine
 from gossiper.core.identity.local import PERSIST_RETRY_INTERVALS
 from gossiper.core.identity.removal import build_assassination, build_removal
-from gossiper.core.liveness.local_health import LocalHealth
+from gossiper.core.liveness.peers import Trigger
 from gossiper.core.messages import (
-    DigestColumns,
+    ALL_BUCKETS,
     EndpointState,
     GossipDigestAck,
     GossipDigestAck2,
@@ -41,7 +42,7 @@ VICTIM_HOST_ID = "11111111-8b86-4d01-b42d-00cf4fc964ff"
 
 
 def make_engine() -> GossipEngine:
-    return GossipEngine(
+    return create_engine(
         EngineConfig(cluster_name="c", endpoint=LOCAL, interval_ms=1000),
         generation=GENERATION,
         values={"STATUS": "NORMAL", "HOST_ID": HOST_ID},
@@ -59,9 +60,8 @@ def make_full_state(endpoint: str, generation: int, host_id: str) -> EndpointSta
 def report_higher_generation(node: GossipEngine, generation: int, now: Now = NOW) -> list[int]:
     """Send ``node`` its own state in a higher generation, and return the generations that it asks to persist."""
     sender = Sender("c", 2, PEER, GENERATION)
-    syn = GossipDigestSyn(Sender("c", 2, LOCAL, node.generation), 0, node.state.table.build_digests())
-    empty = DigestColumns.empty()
-    ack = GossipDigestAck(sender, 0, empty, empty, (make_full_state(LOCAL, generation, HOST_ID),))
+    syn = GossipDigestSyn(Sender("c", 2, LOCAL, node.generation), 0, buckets=ALL_BUCKETS)
+    ack = GossipDigestAck(sender, 0, states=(make_full_state(LOCAL, generation, HOST_ID),))
     effects = node.handle(ReplyReceived(PEER, syn, ack), now)
     return [effect.generation for effect in effects if isinstance(effect, PersistGeneration)]
 
@@ -125,36 +125,34 @@ def test_new_generation_preserves_value_expiry(trigger: str) -> None:
         node.handle(ShutdownRequested(), NOW)
         node.handle(EnableRequested(GENERATION + 12), make_time(20))
     assert node.generation == GENERATION + 12
-    states = node.state.table.states[node.state.local_slot]
+    states = node.state.table.local.values
     assert states["lease"].expires_at_ms == 1_700_000_160_000
     assert states["stays"].expires_at_ms == 0
     assert "gone" not in states  # It expired before the new generation started.
     node.handle(RoundDue(), make_time(70))
-    assert node.state.table.states[node.state.local_slot]["lease"].deleted
+    assert node.state.table.local.values["lease"].deleted
 
 
-def merge_states(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], int]:
+def merge_states(*states: EndpointState) -> tuple[int, int, dict[str, VersionedValue], float]:
     """Apply ``states`` in order to a new engine, and return the victim's generation, version, values and expiry."""
     node = make_engine()
     for state in states:
         node.handle(RequestReceived(GossipDigestAck2(Sender("c", 2, PEER, GENERATION), (state,))), NOW)
-    slot = node.state.table.find_slot(VICTIM)
-    assert slot is not None
-    table = node.state.table
-    return int(table.generation[slot]), int(table.states_version[slot]), table.states[slot], int(table.expire_ms[slot])
+    member = node.state.table.get(VICTIM)
+    assert member is not None
+    return member.generation, member.states_version, member.values, member.expire_ms
 
 
 def make_operator_engine(generation: int = GENERATION) -> GossipEngine:
     """Return an engine that has marked the victim down in ``generation``."""
     operator = make_engine()
-    operator.state.now = NOW
     sender = Sender("c", 2, PEER, GENERATION)
     operator.handle(
         RequestReceived(GossipDigestAck2(sender, (make_full_state(VICTIM, generation, VICTIM_HOST_ID),))), NOW
     )
-    slot = operator.state.table.find_slot(VICTIM)
-    assert slot is not None
-    operator.state.mark_dead(slot, "convicted")
+    member = operator.state.table.get(VICTIM)
+    assert member is not None
+    operator.state.peers.apply(member, Trigger.CONVICTION)
     return operator
 
 
@@ -168,7 +166,7 @@ def test_removal_and_restart_converge_in_either_order() -> None:
 def test_concurrent_removals_converge_in_any_order() -> None:
     state = make_operator_engine().state
     first = build_removal(state, VICTIM_HOST_ID)
-    state.now = make_time(3)
+    state.table.now = make_time(3)
     second = build_removal(state, VICTIM_HOST_ID)
     # A node that assassinates an endpoint may not know its host id.
     state_without_host_id = make_full_state(VICTIM, GENERATION, VICTIM_HOST_ID)
@@ -182,9 +180,8 @@ def test_concurrent_removals_converge_in_any_order() -> None:
         tuple(v for v in state_without_host_id.values if v[0] == "STATUS"),
     )
     assassin = make_engine()
-    assassin.state.now = NOW
     assassin.state.apply([state_without_host_id], PEER)
-    third = build_assassination(assassin.state, VICTIM, health=LocalHealth(1.0), force=True)
+    third = build_assassination(assassin.state, VICTIM, force=True)
     assert {first.generation, second.generation, third.generation} == {GENERATION + 1}
     assert merge_states(first, second) == merge_states(second, first)
     assert (

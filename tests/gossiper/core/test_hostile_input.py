@@ -12,18 +12,17 @@ from engine_cluster import Cluster, make_converged_cluster
 from gossiper.core.application_states import format_left_status, format_removed_status
 from gossiper.core.effects import CandidacyRequested, Publish, ReplyReceived, RequestReceived, SendReply, Stop
 from gossiper.core.messages import (
-    DigestColumns,
+    ALL_BUCKETS,
     EndpointState,
     GossipDigestAck,
     GossipDigestSyn,
     IndirectEchoRequest,
     Rumour,
-    Sender,
     SilentMember,
     Suspicion,
     VersionedValue,
 )
-from gossiper.core.state import JOINING_SILENCE_INTERVALS
+from gossiper.core.retention import JOINING_SILENCE_INTERVALS
 from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
@@ -46,7 +45,7 @@ def make_state(
 
 def send_rumour(cluster: Cluster, target: str, *states: EndpointState) -> None:
     """Send ``target`` one rumour from an unknown peer."""
-    sender = Sender("test", 2, ATTACKER, int(cluster.now.wall))
+    sender = replace(cluster.engines[target].state.sender, endpoint=ATTACKER, generation=int(cluster.now.wall))
     message = Rumour(sender, states)
     cluster.dispatch(target, RequestReceived(message))
 
@@ -56,7 +55,7 @@ def forge_current_state(
 ) -> EndpointState:
     """Forge values that the victim never published, in its current generation."""
     engine = cluster.engines[victim]
-    known_version = int(engine.state.table.states_version[engine.state.local_slot])
+    known_version = engine.state.table.local.states_version
     heartbeat = engine.heartbeat + ahead
     return make_state(victim, engine.generation, heartbeat, values, from_version=known_version + gap)
 
@@ -123,13 +122,9 @@ def is_healthy(cluster: Cluster, size: int) -> bool:
     )
 
 
-@pytest.fixture(scope="module", params=["compact", "plain", "monitors"])
+@pytest.fixture(scope="module", params=["heartbeats", "monitors"])
 def healthy_cluster(request: pytest.FixtureRequest) -> Cluster:
-    """Return a cluster of four members. With compact digests, it has run long enough to have a census."""
-    cluster = Cluster(0, uses_monitors=request.param == "monitors")
-    for member in (A, B, C, D):
-        cluster.add(member, values={"CAPABILITIES": f"plain,{request.param}"})
-    cluster.run(65 if request.param == "compact" else 15)
+    cluster = make_converged_cluster(4, failure_detection=request.param)
     assert is_healthy(cluster, 4)
     return cluster
 
@@ -152,7 +147,7 @@ def test_forged_state_of_live_member_is_corrected_within_seconds(
 
 @pytest.mark.slow
 def test_unconfirmed_endpoints_cannot_fill_table_or_prevent_convictions() -> None:
-    cluster = make_converged_cluster(3, uses_monitors=True)
+    cluster = make_converged_cluster(3, failure_detection="monitors")
     now = int(cluster.now.wall)
     for batch in range(3):
         forged_states = [make_state(f"10.1.{batch}.{n}:7", now, 1, {"STATUS": "NORMAL"}) for n in range(256)]
@@ -173,7 +168,7 @@ def test_forged_members_are_not_passed_to_starting_nodes() -> None:
     cluster = make_converged_cluster(3)
     del cluster.engines[C]
     send_rumour(cluster, A, make_state(ATTACKER, int(cluster.now.wall), 1, {"STATUS": "NORMAL", "HOST_ID": "invented"}))
-    syn = GossipDigestSyn(Sender("test", 2, D, 0), int(cluster.now.wall * 1000), DigestColumns.empty())
+    syn = GossipDigestSyn(replace(cluster.engines[B].state.sender, endpoint=D, generation=0), 0, buckets=ALL_BUCKETS)
     for _ in range(2):  # Check before and after the forged member is marked down.
         reply_effect = next(
             effect for effect in cluster.dispatch(A, RequestReceived(syn)) if isinstance(effect, SendReply)
@@ -192,7 +187,7 @@ def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
     send_rumour(cluster, A, *forged_states)
     cluster.run(30)
     for engine in cluster.engines.values():
-        views = [engine.state.get_view(slot) for slot in engine.state.table.used_slots()]
+        views = [engine.state.table.get_view(member) for member in engine.state.table]
         assert {view.endpoint for view in views if view.confirmed} == {A, B, C}
         assert len(views) == 53
     cluster.run(JOINING_SILENCE_INTERVALS + 10)
@@ -216,30 +211,36 @@ def test_node_never_adopts_generation_that_peers_would_reject() -> None:
 
 
 def test_failure_detector_report_omits_removed_endpoint() -> None:
-    cluster = make_converged_cluster(3, uses_monitors=True)
+    cluster = make_converged_cluster(3, failure_detection="monitors")
     engine, recorder = cluster.engines[A], cluster.recorders[A]
     assert C in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
-    engine.state.table.remove(C)
+    generation = cluster.engines.pop(C).generation
+    status = f"LEFT,{cluster.now.wall_ms + 1}"
+    send_rumour(cluster, A, make_state(C, generation + 1, 1, {"STATUS": status}))
+    cluster.run(1)
+    assert C not in engine.state.table
     assert C not in {entry.endpoint for entry in build_failure_detector_report(engine, recorder, cluster.now).endpoints}
 
 
-def test_ack_cannot_acknowledge_values_in_the_name_of_another_member() -> None:
-    cluster = make_converged_cluster(3, uses_monitors=True)
+@pytest.mark.parametrize("has_buckets", [False, True])
+def test_ack_cannot_acknowledge_values_in_the_name_of_another_member(has_buckets: bool) -> None:
+    cluster = make_converged_cluster(3, failure_detection="monitors")
     cluster.isolate(C)
-    engine, empty = cluster.engines[A], DigestColumns.empty()
+    engine = cluster.engines[A]
     cluster.dispatch(A, Publish({"key": "value"}, ticket=1))
-    syn = GossipDigestSyn(engine.state.sender, cluster.now.wall_ms, engine.state.table.build_digests())
-    ack = GossipDigestAck(cluster.engines[C].state.sender, syn.as_of_ms, empty, empty, ())
-    cluster.dispatch(A, ReplyReceived(B, syn, ack))
-    assert C in engine.split_peers_by_ack(engine.local.states_version)[1]
+    version = engine.state.table.local.states_version
+    bucket_checksums = engine.state.table.get_bucket_checksums(4) if has_buckets else ()
+    syn = GossipDigestSyn(engine.state.sender, cluster.now.wall_ms, local_version=version)
+    cluster.dispatch(A, ReplyReceived(B, syn, GossipDigestAck(cluster.engines[C].state.sender, 0, bucket_checksums)))
+    assert C in engine.split_peers_by_ack(version)[1]
 
 
 def test_forged_admission_revives_a_dead_leader_until_it_is_convicted_again() -> None:
-    cluster = make_converged_cluster(4, uses_monitors=True)
+    cluster = make_converged_cluster(4, failure_detection="monitors")
     cluster.dispatch(C, CandidacyRequested("backup"))
     cluster.run(15)
     victim = cluster.engines[C].state
-    state = replace(victim.table.build_state(victim.local_slot, 0), verdict=101)
+    state = replace(victim.table.local.build_state(), verdict=101)
     cluster.kill(C)
     cluster.run(8)
     assert not cluster.engines[A].leadership.leaders
@@ -251,7 +252,7 @@ def test_forged_admission_revives_a_dead_leader_until_it_is_convicted_again() ->
 
 
 def test_false_votes_and_probe_requests_do_not_convict_a_reachable_member() -> None:
-    cluster = make_converged_cluster(4, uses_monitors=True)
+    cluster = make_converged_cluster(4, failure_detection="monitors")
     sender, suspects = cluster.engines[D].state.sender, (SilentMember(C, cluster.engines[C].generation, 10**6),)
     for _ in range(RECOVERY_ROUNDS):
         for target in A, B:

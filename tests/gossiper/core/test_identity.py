@@ -33,7 +33,7 @@ from gossiper.core.effects import (
     Stop,
 )
 from gossiper.core.identity.removal import build_removal
-from gossiper.core.messages import LIVENESS_TRANSITIONS, EndpointState, GossipDigestAck2, Sender, VersionedValue
+from gossiper.core.messages import EndpointState, GossipDigestAck2, VersionedValue
 from gossiper.core.quarantine import FOREVER, QUARANTINE_ENTRIES_MAX, Quarantine
 from gossiper.errors import LifecycleError, NotRunningError
 
@@ -62,7 +62,6 @@ def test_transition_table_is_complete() -> None:
     for status in STOPPED_STATUSES:
         assert not TRANSITIONS[status], f"{status} should be a final status"
     assert not can_transition("nonsense", "NORMAL")
-    assert set(LIVENESS_TRANSITIONS) == {"unknown", "alive", "suspect", "down"}
 
 
 @pytest.mark.parametrize("new_status", [status.value for status in Status])
@@ -98,7 +97,7 @@ def test_partial_state_of_purged_member_is_purged_again() -> None:
     generation = cluster.engines[A].generation - 50
     shutdown = (("STATUS", VersionedValue(96, "shutdown,true")),)
     fragment = EndpointState("10.0.9.9:7000", generation, 1000, 6, 80, 96, shutdown)
-    sender = Sender("test", 2, B, cluster.engines[B].generation)
+    sender = cluster.engines[B].state.sender
     cluster.dispatch(A, RequestReceived(GossipDigestAck2(sender, (fragment,))))
     cluster.run(10)
     assert all("10.0.9.9:7000" in cluster.get_view(observer) for observer in cluster.engines)
@@ -119,14 +118,14 @@ def test_late_message_does_not_resurrect_expired_member() -> None:
     cluster.run(3)
     cluster.add(D)  # D has never learned of C.
     cluster.run(3)
-    sender = Sender("test", 2, B, cluster.engines[B].generation)
+    sender = cluster.engines[B].state.sender
     cluster.dispatch(D, RequestReceived(GossipDigestAck2(sender, (message,))))
     assert cluster.get_event_names(D, C) == []
 
 
 def get_local_values(cluster: Cluster, endpoint: str) -> tuple[int, dict[str, VersionedValue]]:
-    state = cluster.engines[endpoint].state
-    return int(state.table.states_version[state.local_slot]), dict(state.table.states[state.local_slot])
+    local = cluster.engines[endpoint].state.table.local
+    return local.states_version, local.values
 
 
 def test_left_status_is_last_version_of_generation() -> None:
@@ -211,9 +210,9 @@ def test_removals_with_different_replaces_values_have_different_versions() -> No
     crash(cluster, C)
     state = cluster.engines[A].state
     plain_removal = build_removal(state, make_host_id(C))
-    slot = state.table.find_slot(C)
-    assert slot is not None
-    state.table.states[slot] = {**state.table.states[slot], "REPLACES": VersionedValue(16, "another,5")}
+    member = state.table.get(C)
+    assert member is not None
+    member.values = {**member.values, "REPLACES": VersionedValue(16, "another,5")}
     removal_with_replaces = build_removal(state, make_host_id(C))
     assert dict(removal_with_replaces.values)["REPLACES"].value == "another,5"
     assert removal_with_replaces.states_version != plain_removal.states_version
@@ -268,7 +267,7 @@ def test_duplicate_generation_and_address_stops_one_node() -> None:
     engine = cluster.engines[B]
     other_host_id = VersionedValue(16, "aaa")
     claim = EndpointState(B, engine.generation, 1000, 5, 0, 16, (("HOST_ID", other_host_id),))
-    sender = Sender("test", 2, A, cluster.engines[A].generation)
+    sender = cluster.engines[A].state.sender
     cluster.effects.clear()
     cluster.dispatch(B, RequestReceived(GossipDigestAck2(sender, (claim,))))
     assert [type(effect) for effect in cluster.effects if isinstance(effect, Stop)] == [Stop]

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 import pytest
 from engine_cluster import WALL, Cluster
 
 from gossiper.core.effects import Effect, ReplyReceived, RequestReceived, Send, SendReply
-from gossiper.core.identity.shadow import ShadowConfig, ShadowRound
 from gossiper.core.messages import (
+    ALL_BUCKETS,
     PROTOCOL_VERSION,
-    DigestColumns,
     EndpointState,
     GossipDigestAck,
     GossipDigestAck2,
@@ -22,14 +20,13 @@ from gossiper.core.messages import (
     VersionedValue,
     measure_state,
 )
-from gossiper.core.versions import Now, version_of
-from gossiper.errors import JoinError
+from gossiper.core.versions import version_of
 from gossiper.limits import METADATA_BYTES_MAX, STATES_BYTES_MAX
 
 A, B = "10.0.0.0:7000", "10.0.0.1:7000"
 OWNERS: Final = tuple(f"10.0.1.{n}:7000" for n in range(40))
 GENERATION: Final = int(WALL) - 1000
-SENDER: Final = Sender("test", PROTOCOL_VERSION, "10.0.2.0:7000", GENERATION)
+SENDER: Final = Sender("test", PROTOCOL_VERSION, "10.0.2.0:7000", GENERATION, failure_detection="heartbeats")
 FULL: Final = "x" * (METADATA_BYTES_MAX - len("data"))
 
 
@@ -61,15 +58,13 @@ def cluster() -> Cluster:
     """One engine that knows the full states of all ``OWNERS``."""
     cluster = Cluster(1)
     deliver(cluster, *map(make_state, OWNERS))
-    table = cluster.engines[A].state.table
-    table.is_confirmed[table.used_slots()] = True  # A starting node is not told of unconfirmed endpoints.
     return cluster
 
 
 def test_states_that_a_peer_never_accepts_do_not_starve_the_others(cluster: Cluster) -> None:
     sent_endpoints: set[str] = set()
     for _ in range(60):
-        ack = send_syn(cluster, GossipDigestSyn(SENDER, 0, DigestColumns.empty()))
+        ack = send_syn(cluster, GossipDigestSyn(SENDER, 0, buckets=ALL_BUCKETS))
         assert STATES_BYTES_MAX // 2 < sum(map(measure_state, ack.states)) <= STATES_BYTES_MAX
         assert len(ack.states) + ack.deferred == len(OWNERS) + 1
         sent_endpoints |= {state.endpoint for state in ack.states}
@@ -77,9 +72,9 @@ def test_states_that_a_peer_never_accepts_do_not_starve_the_others(cluster: Clus
 
 
 def test_requested_states_arrive_through_ack2_alone(cluster: Cluster) -> None:
-    reader = cluster.add(B)
+    reader, state = cluster.add(B), cluster.engines[A].state
     for _ in OWNERS:
-        syn = GossipDigestSyn(cluster.engines[A].state.sender, 0, cluster.engines[A].state.table.build_digests())
+        syn = GossipDigestSyn(state.sender, 0, 0, ALL_BUCKETS, tuple(member.build_digest() for member in state.table))
         (ack,) = (e.reply for e in reader.handle(RequestReceived(syn), cluster.now) if isinstance(e, SendReply))
         for send in list_requests(cluster.engines[A].handle(ReplyReceived(B, syn, ack), cluster.now), GossipDigestAck2):
             assert isinstance(send.request, GossipDigestAck2)
@@ -93,7 +88,7 @@ def test_deferred_states_are_requested_immediately_only_after_a_fast_reply_with_
     cluster: Cluster, deadline_fraction: float, expected_count: int
 ) -> None:
     reader = cluster.add(B)
-    syn = GossipDigestSyn(reader.state.sender, 0, DigestColumns.empty())
+    syn = GossipDigestSyn(reader.state.sender, 0, buckets=ALL_BUCKETS)
     reply = ReplyReceived(A, syn, send_syn(cluster, syn), deadline_fraction)
     assert len(list_requests(reader.handle(reply, cluster.now), GossipDigestSyn)) == expected_count
     assert not list_requests(reader.handle(reply, cluster.now), GossipDigestSyn)
@@ -115,42 +110,17 @@ def test_rumour_carries_the_small_states_if_not_all_fit() -> None:
 def test_newcomer_does_not_lead_while_states_are_deferred() -> None:
     cluster = Cluster(2, found_members=True)
     leader = cluster.add("10.0.0.2:7000", values={"role": "cron"})
-    empty = DigestColumns.empty()
     for tick in range(1, 30):
-        ack = GossipDigestAck(SENDER, 0, empty, empty, (make_state(OWNERS[0], tick),), deferred=1)
-        leader.handle(ReplyReceived(SENDER.endpoint, GossipDigestSyn(leader.state.sender, 0, empty), ack), cluster.now)
+        ack = GossipDigestAck(SENDER, 0, states=(make_state(OWNERS[0], tick),), deferred=1)
+        leader.handle(
+            ReplyReceived(SENDER.endpoint, GossipDigestSyn(leader.state.sender, 0, buckets=ALL_BUCKETS), ack),
+            cluster.now,
+        )
         cluster.isolate("10.0.0.2:7000")
         cluster.run(1)
         assert not leader.leadership.leaders
     cluster.run(30)
     assert leader.leadership.leaders, "a peer that stops sending must not block the node forever"
-
-
-def make_shadow_round() -> ShadowRound:
-    config = ShadowConfig(cluster_name="test", endpoint=B, host_id="b", interval_seconds=1.0, seeds=(A,))
-    return ShadowRound(config, Now(0.0, WALL))
-
-
-def test_shadow_round_outlasts_its_timeout_while_states_arrive(cluster: Cluster) -> None:
-    shadow = make_shadow_round()
-    for _ in OWNERS:
-        ((peer, syn),) = shadow.poll(cluster.now)
-        cluster.time += shadow.config.timeout_seconds / 2
-        shadow.handle_ack(peer, send_syn(cluster, syn), cluster.now)
-        if (result := shadow.decide(cluster.now)) is not None:
-            break
-    assert result is not None
-    assert result.peers.keys() == {A, *OWNERS}
-
-
-def test_shadow_round_fails_if_the_states_never_end() -> None:
-    shadow, empty = make_shadow_round(), DigestColumns.empty()
-    shadow.config = replace(shadow.config, is_seed=True)
-    with pytest.raises(JoinError, match="slow"):  # noqa: PT012 - only the last call raises
-        for tick in range(1, 100):
-            now = Now(10.0 * tick, WALL + 10.0 * tick)
-            shadow.handle_ack(A, GossipDigestAck(SENDER, 0, empty, empty, (make_state(A, tick),), deferred=1), now)
-            assert shadow.decide(now) is None
 
 
 # -- the sum of deltas ------------------------------------------------------------------------------------------------

@@ -8,24 +8,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from state_driver import build_reply
 
 from gossiper.core.application_states import format_left_status, format_removed_status
-from gossiper.core.events import (
-    EndpointAlive,
-    EndpointDead,
-    EndpointJoined,
-    EndpointRestarted,
-    StateChanged,
-)
-from gossiper.core.failure_detector import ArrivalWindows, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.messages import EndpointState, Liveness, VersionedValue
+from gossiper.core.events import EndpointDead, StateChanged
+from gossiper.core.member import Member
+from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, Sender, VersionedValue
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import Now, tick_of, version_of
+from gossiper.core.versions import Now, version_of
 
 OWNER = "10.0.0.1:7000"
 OBSERVER = "10.0.0.2:7000"
@@ -35,15 +27,19 @@ GENERATION = int(WALL) - 3600
 
 
 def make_cluster_state(endpoint: str) -> ClusterState:
-    windows = ArrivalWindows(size=1000, first_interval_seconds=2.0, interval_seconds_max=2.0)
-    detector = PhiAccrualFailureDetector(threshold=8.0, model=ExponentialModel(), windows=windows)
-    return ClusterState(detector, endpoint=endpoint, cluster_name="test", now=NOW)
+    return ClusterState(Sender("test", PROTOCOL_VERSION, endpoint, 0), 1000, NOW, neighbor_count=4)
+
+
+def get_owner(state: ClusterState) -> Member:
+    member = state.table.get(OWNER)
+    assert member is not None
+    return member
 
 
 def make_observer() -> ClusterState:
     state = make_cluster_state(OBSERVER)
-    state.start_generation(GENERATION, 1000)
-    state.drain_events()
+    state.start_generation(GENERATION)
+    state.table.drain_events()
     return state
 
 
@@ -57,47 +53,48 @@ class Owner:
 
     @property
     def generation(self) -> int:
-        return int(self.state.table.generation[0])
+        return self.state.table.local.generation
 
     def restart(self) -> None:
-        self.state.start_generation((self.generation or GENERATION) + 1, 1000)
+        self.state.start_generation((self.generation or GENERATION) + 1)
         self.snapshots[self.generation, 0] = {}
         self.publish({"STATUS": "NORMAL"})
 
     def publish(self, values: dict[str, str | None]) -> None:
         version = version_of(self.tick(), 0)
         self.state.publish(values, version, {})
-        self.snapshots[self.generation, version] = dict(self.state.table.states[0])
+        self.snapshots[self.generation, version] = dict(self.state.table.local.values)
 
     def tick(self) -> int:
-        self.state.tick(0.0)
-        return int(self.state.table.heartbeat[0])
+        table = self.state.table
+        table.set_heartbeat(table.local, table.local.heartbeat + 1)
+        return table.local.heartbeat
 
     def purge_tombstones(self) -> None:
-        self.state.purge_tombstones(int(self.state.table.states_version[0]))
+        self.state.purge_tombstones(self.state.table.local.states_version)
 
     def list_versions(self) -> list[int]:
         return sorted(version for generation, version in self.snapshots if generation == self.generation)
 
     def build_delta(self, from_version: int) -> EndpointState:
-        return self.state.table.build_state(0, from_version)
+        return self.state.table.local.build_state(from_version)
 
 
 def get_owner_state(state: ClusterState) -> tuple[int, int, dict[str, VersionedValue]] | None:
-    slot = state.table.find_slot(OWNER)
-    if slot is None:
+    member = state.table.get(OWNER)
+    if member is None:
         return None
-    return int(state.table.generation[slot]), int(state.table.heartbeat[slot]), dict(state.table.states[slot])
+    return member.generation, member.heartbeat, member.values
 
 
 def check_no_gap(state: ClusterState, owner: Owner) -> None:
     """Check invariants 3 and 4: all values up to ``states_version`` are present, and no deleted value remains."""
-    slot = state.table.find_slot(OWNER)
-    if slot is None:
+    member = state.table.get(OWNER)
+    if member is None:
         return
-    generation, known_version = int(state.table.generation[slot]), int(state.table.states_version[slot])
+    generation, known_version = member.generation, member.states_version
     expected_values = owner.snapshots[generation, known_version]
-    stored_values = state.table.states[slot]
+    stored_values = member.values
     for key, value in expected_values.items():
         if not value.deleted:
             assert key in stored_values, (
@@ -159,18 +156,14 @@ def test_relaying_partial_state_leaves_no_gap(history: tuple[Owner, list[Endpoin
     relay, receiver = make_observer(), make_observer()
     for message in data.draw(st.lists(st.sampled_from(messages), max_size=8)):
         relay.apply([message], OWNER)
-        slot = relay.table.find_slot(OWNER)
-        assert slot is not None
-        from_version = data.draw(st.sampled_from([0, int(relay.table.states_version[slot])]))
-        receiver.apply([relay.table.build_state(slot, from_version)], OBSERVER)
+        from_version = data.draw(st.sampled_from([0, get_owner(relay).states_version]))
+        receiver.apply([get_owner(relay).build_state(from_version)], OBSERVER)
         check_no_gap(receiver, owner)
     relay.apply([owner.build_delta(0)], OWNER)
-    slot = relay.table.find_slot(OWNER)
-    assert slot is not None
-    receiver.apply([relay.table.build_state(slot, 0)], OBSERVER)
+    receiver.apply([get_owner(relay).build_state(0)], OBSERVER)
     check_no_gap(receiver, owner)
-    stored_values = {key: value for key, value in receiver.table.states[slot].items() if not value.deleted}
-    assert stored_values == {k: v for k, v in owner.state.table.states[0].items() if not v.deleted}
+    stored_values = {key: value for key, value in get_owner(receiver).values.items() if not value.deleted}
+    assert stored_values == {k: v for k, v in owner.state.table.local.values.items() if not v.deleted}
 
 
 def test_pushed_value_does_not_hide_missing_value() -> None:
@@ -181,15 +174,13 @@ def test_pushed_value_does_not_hide_missing_value() -> None:
     owner.publish({"a": "1"})
     owner.publish({"b": "2"})
     state.apply([owner.build_delta(owner.list_versions()[-2])], OWNER)
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    assert set(state.table.states[slot]) == {"STATUS"}
-    assert int(state.table.states_version[slot]) == known_version, (
+    assert set(get_owner(state).values) == {"STATUS"}
+    assert get_owner(state).states_version == known_version, (
         "receiving 'b' must not advance the version while 'a' is missing"
     )
     state.apply([owner.build_delta(known_version)], OWNER)
-    assert set(state.table.states[slot]) == {"STATUS", "a", "b"}
-    assert int(state.table.states_version[slot]) == owner.list_versions()[-1]
+    assert set(get_owner(state).values) == {"STATUS", "a", "b"}
+    assert get_owner(state).states_version == owner.list_versions()[-1]
 
 
 def test_late_message_does_not_resurrect_purged_value() -> None:
@@ -201,9 +192,7 @@ def test_late_message_does_not_resurrect_purged_value() -> None:
     state = make_observer()
     state.apply([owner.build_delta(0)], OWNER)
     assert state.apply([late_message], OWNER) == 0
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    assert "a" not in state.table.states[slot]
+    assert "a" not in get_owner(state).values
 
 
 def test_full_state_is_sent_if_delta_would_need_purged_tombstones() -> None:
@@ -218,108 +207,39 @@ def test_full_state_is_sent_if_delta_would_need_purged_tombstones() -> None:
     assert full_state.reset
     assert full_state.from_version == 0
     state.apply([full_state], OWNER)
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    assert set(state.table.states[slot]) == {"STATUS", "b"}
+    assert set(get_owner(state).values) == {"STATUS", "b"}
 
 
-def make_observer_of_live_owner(owner: Owner) -> tuple[ClusterState, int]:
+def make_observer_of_live_owner(owner: Owner) -> ClusterState:
     state = make_observer()
     state.apply([owner.build_delta(0)], OWNER)
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, build_reply(owner.generation, 2))
-    state.drain_events()
-    assert state.get_view(slot).alive
-    return state, slot
-
-
-def test_endpoint_is_alive_only_after_probe_reply() -> None:
-    owner = Owner()
-    state = make_observer()
-    state.apply([owner.build_delta(0)], OWNER)
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    assert [type(event) for event in state.drain_events()] == [EndpointJoined]
-    assert state.get_view(slot).liveness is Liveness.UNKNOWN
-    assert state.probe_candidates().tolist() == [slot]
-    state.mark_probe_sent(slot)
-    assert state.probe_candidates().tolist() == [], "only one probe should be in flight"
-    state.handle_probe_failure(slot, owner.generation)
-    assert state.probe_candidates().tolist() == [], "only one probe should be sent per round"
-    state.table.probed_this_round[:] = False
-    assert state.probe_candidates().tolist() == [slot], "a failed probe should be retried"
-    state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, build_reply(owner.generation, 2))
-    assert [type(event) for event in state.drain_events()] == [EndpointAlive]
-
-
-def test_probe_reply_from_older_generation_is_ignored() -> None:
-    owner = Owner()
-    state = make_observer()
-    state.apply([owner.build_delta(0)], OWNER)
-    slot = state.table.find_slot(OWNER)
-    assert slot is not None
-    probed_generation = owner.generation
-    state.mark_probe_sent(slot)
-    owner.restart()
-    state.apply([owner.build_delta(0)], OWNER)
-    state.handle_probe_reply(slot, build_reply(probed_generation, 99))
-    assert state.get_view(slot).liveness is Liveness.UNKNOWN
-    state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, build_reply(probed_generation, 99))
-    assert state.get_view(slot).liveness is Liveness.UNKNOWN
-    assert int(state.table.heartbeat[slot]) < 99
-
-
-def test_restart_resets_liveness_and_arrival_window() -> None:
-    owner = Owner()
-    state, slot = make_observer_of_live_owner(owner)
-    for second in range(5):
-        heartbeats = np.array([owner.tick()])
-        state.now = Now(1001.0 + second, WALL)
-        state.apply_heartbeats(np.array([slot]), heartbeats, OWNER)
-    owner.restart()
-    state.now = Now(1010.0, WALL)
-    state.apply([owner.build_delta(0)], OWNER)
-    events = state.drain_events()
-    assert [type(event) for event in events] == [EndpointRestarted]
-    restarted = events[0]
-    assert isinstance(restarted, EndpointRestarted)
-    assert restarted.old.alive
-    assert restarted.new.liveness is Liveness.UNKNOWN
-    assert state.detector.windows.sample_counts(np.array([slot]))[0] == 1
+    state.peers.record_probe_reply(get_owner(state), 0)
+    state.table.drain_events()
+    assert get_owner(state).is_alive
+    return state
 
 
 def test_shutdown_marks_down_immediately_and_is_fenced_by_generation() -> None:
     owner = Owner()
-    state, slot = make_observer_of_live_owner(owner)
+    state = make_observer_of_live_owner(owner)
     owner.publish({"STATUS": "shutdown,true"})
     announcement = owner.build_delta(owner.list_versions()[-2])
     state.apply([announcement], OWNER)
-    events = state.drain_events()
+    events = state.table.drain_events()
     assert [type(event) for event in events] == [StateChanged, EndpointDead]
     dead = events[1]
     assert isinstance(dead, EndpointDead)
     assert dead.reason == "shutdown"
-    state.apply([replace(announcement, heartbeat=announcement.heartbeat + 5)], OBSERVER)
-    assert state.probe_candidates().tolist() == [], "a stopped generation should not be probed"
     owner.restart()
     state.apply([owner.build_delta(0)], OWNER)
-    state.mark_probe_sent(slot)
-    state.handle_probe_reply(slot, build_reply(owner.generation, 1))
-    state.drain_events()
+    state.peers.record_probe_reply(get_owner(state), 0)
     assert state.apply([announcement], OBSERVER) == 0, "an older generation's shutdown should be ignored"
-    assert state.get_view(slot).alive
+    assert state.table.get_view(get_owner(state)).alive
 
 
-def check_within_tick(state: ClusterState) -> None:
+def check_within_tick(member: Member) -> None:
     """Check that no version is ahead of the heartbeat, because peers reject such a state."""
-    slot = state.table.find_slot(OWNER)
-    if slot is not None:
-        newest = max((value.version for value in state.table.states[slot].values()), default=0)
-        assert tick_of(max(newest, int(state.table.states_version[slot]))) <= int(state.table.heartbeat[slot])
+    assert member.build_state().latest_tick <= member.heartbeat
 
 
 @pytest.mark.parametrize(
@@ -327,7 +247,7 @@ def check_within_tick(state: ClusterState) -> None:
 )
 def test_updates_after_final_status_are_rejected(final_status: str) -> None:
     owner = Owner()
-    state, _ = make_observer_of_live_owner(owner)
+    state = make_observer_of_live_owner(owner)
     owner.publish({"STATUS": final_status})
     state.apply([owner.build_delta(0)], OWNER)
     before = get_owner_state(state)
@@ -341,28 +261,7 @@ def test_updates_after_final_status_are_rejected(final_status: str) -> None:
         assert state.apply([late_message], OWNER) == 0
         assert state.rejected == {"after_last_words": 1}
         assert get_owner_state(state) == before
-        check_within_tick(state)
-
-
-def test_table_records_heartbeat_source_and_reply_time() -> None:
-    owner = Owner()
-    state, slot = make_observer_of_live_owner(owner)
-    third = "10.0.0.3:7000"
-    state.apply([replace(owner.build_delta(0), endpoint=third)], third)
-    third_slot = state.table.find_slot(third)
-    state.now = Now(1001.0, WALL)
-    state.apply_heartbeats(np.array([slot]), np.array([7]), third)
-    table = state.table
-    assert (table.received_at[slot], table.heartbeat[slot]) == (1001.0, 7)
-    assert table.received_from[slot] == third_slot
-    state.now = Now(1002.0, WALL)
-    state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
-    assert (table.received_from[slot], table.replied_at[slot]) == (-1, 1000.0), (
-        "only a probe reply should count as direct evidence"
-    )
-    state.now = Now(1003.0, WALL)
-    state.apply_heartbeats(np.array([slot]), np.array([8]), OWNER)
-    assert table.received_at[slot] == 1002.0, "a duplicate heartbeat should be ignored"
+        check_within_tick(get_owner(state))
 
 
 @pytest.mark.parametrize(
@@ -394,26 +293,14 @@ def test_state_inconsistent_with_wall_clock_is_rejected(
         assert not state.rejected
 
 
-def test_peers_cannot_modify_local_slot() -> None:
-    state = make_observer()
-    forged_state = EndpointState(OBSERVER, GENERATION + 5, 1000, 99, 0, 16, (("STATUS", VersionedValue(16, "LEFT")),))
-    assert state.apply([forged_state], OWNER) == 0
-    assert int(state.table.generation[state.local_slot]) == GENERATION
-    with pytest.raises(ValueError, match="higher"):
-        state.start_generation(GENERATION, 1000)
-    state.publish({"a": "1"}, 32, {})
-    with pytest.raises(ValueError, match="higher"):
-        state.publish({"a": "2"}, 32, {})
-
-
 def test_views_are_immutable_snapshots() -> None:
     owner = Owner()
-    state, slot = make_observer_of_live_owner(owner)
-    before = state.get_view(slot)
+    state = make_observer_of_live_owner(owner)
+    before = state.table.get_view(get_owner(state))
     owner.publish({"a": "1", "STATUS": None})
     state.apply([owner.build_delta(0)], OWNER)
     assert before.status == "NORMAL"
     assert before.get("a") is None
-    assert state.get_view(slot).status == "", "a tombstone should be hidden"
+    assert state.table.get_view(get_owner(state)).status == "", "a tombstone should be hidden"
     with pytest.raises(TypeError):
-        state.get_view(slot).metadata["a"] = "x"  # type: ignore[index]
+        state.table.get_view(get_owner(state)).metadata["a"] = "x"  # type: ignore[index]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import replace
+from random import Random
 from typing import Any
 
-import numpy as np
 import pytest
 from state_driver import (
     GENERATION,
@@ -18,11 +18,12 @@ from state_driver import (
     C,
     StateDriver,
     build_delta,
-    build_reply,
+    build_sender,
     build_tombstone,
 )
 
 from gossiper.core import state as state_module
+from gossiper.core.effects import Send
 from gossiper.core.endpoints import Networks
 from gossiper.core.events import (
     EndpointAlive,
@@ -33,13 +34,20 @@ from gossiper.core.events import (
     EndpointRemoved,
     EndpointReplaced,
     EndpointRestarted,
-    EndpointSuspected,
-    EndpointTrusted,
     StateChanged,
 )
-from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, Liveness, Sender, VersionedValue
+from gossiper.core.liveness.heartbeats import GossipedHeartbeats
+from gossiper.core.liveness.probes import Probes
+from gossiper.core.messages import (
+    PROTOCOL_VERSION,
+    EchoReply,
+    EchoRequest,
+    EndpointState,
+    Liveness,
+    Sender,
+    VersionedValue,
+)
 from gossiper.core.quarantine import SavedPeer
-from gossiper.core.table import NO_PEER
 from gossiper.core.versions import Now, version_of
 
 DAY = 86_400
@@ -54,11 +62,12 @@ def node() -> StateDriver:
 
 
 def receive_heartbeat(node: StateDriver, heartbeat: int, endpoint: str = A, sender: str = A) -> None:
-    node.state.apply_heartbeats(np.array([node.slot(endpoint)]), np.array([heartbeat]), sender)
+    node.state.apply_heartbeat(node.member(endpoint), heartbeat, sender)
 
 
-def list_probe_candidates(node: StateDriver) -> list[str]:
-    return [node.table.get_endpoint(slot) for slot in node.state.probe_candidates().tolist()]
+def find_endpoint(node: StateDriver, host_id: str) -> str | None:
+    member = node.state.hosts.find(host_id)
+    return None if member is None else member.endpoint
 
 
 # -- merge -------------------------------------------------------------------------------------------------------------
@@ -110,27 +119,25 @@ def test_an_older_generation_and_a_duplicate_change_nothing(node: StateDriver) -
     assert node.apply(A, {"key": "x"}, 20, generation=GENERATION - 1, heartbeat=HEARTBEAT + 1) == 0
     assert node.state.apply([before, replace(before, heartbeat=HEARTBEAT - 1)], B) == 0
     assert node.export() == before
-    assert node.table.received_at[node.slot()] == START.monotonic
-    assert node.table.older_version_1[node.slot()] == 0
-    assert node.state.drain_events() == []
+    assert node.member().heartbeat_at == START.monotonic
+    assert node.table.drain_events() == []
 
 
 def test_a_newer_heartbeat_is_applied_but_is_not_an_update(node: StateDriver) -> None:
-    slot, relay = node.add_member(A), node.add_member(B)
+    member = node.add_member(A)
     node.advance(1)
     assert node.state.apply([build_delta(heartbeat=HEARTBEAT + 1)], B) == 0
     assert node.view().heartbeat == HEARTBEAT + 1
-    assert (node.table.received_at[slot], node.table.received_from[slot]) == (START.monotonic + 1, relay)
+    assert (member.heartbeat_at, member.replied_at) == (START.monotonic + 1, START.monotonic)
 
 
 def test_the_sender_of_each_heartbeat_is_recorded(node: StateDriver) -> None:
-    relay = node.add_member(B)
     for generation in (GENERATION, GENERATION + 2):
         assert node.state.apply([build_delta(generation=generation)], B) == 1
-        assert node.table.received_from[node.slot()] == relay
-    for step, (sender, expected) in enumerate([(A, NO_PEER), (B, relay), (C, NO_PEER)], 1):
+        assert node.member().heartbeat_source == B
+    for step, sender in enumerate([A, B, C], 1):
         receive_heartbeat(node, HEARTBEAT + step, A, sender)
-        assert node.table.received_from[node.slot()] == expected
+        assert node.member().heartbeat_source == sender
 
 
 def test_deltas_cannot_grow_a_state_beyond_what_peers_accept(node: StateDriver) -> None:
@@ -147,29 +154,21 @@ def test_a_change_event_lists_the_changed_keys_with_status_first(node: StateDriv
     node.add_member(A, same="1", deleted="1")
     old = node.view()
     assert node.apply(A, {"new": "1", "DC": "x", "STATUS": "LEAVING", "deleted": build_tombstone(20)}, 20) == 1
-    assert node.state.drain_events() == [StateChanged(A, old, node.view(), ("STATUS", "DC", "deleted", "new"))]
+    assert node.table.drain_events() == [StateChanged(A, old, node.view(), ("STATUS", "DC", "deleted", "new"))]
     assert node.apply(A, {"never": build_tombstone(30)}, 30) == 1
-    assert node.state.drain_events() == []
+    assert node.table.drain_events() == []
 
 
 def test_joining_nodes_are_applied_last_and_older_generations_first(node: StateDriver) -> None:
     deltas = [build_delta(A, {"STATUS": "BOOT"}, generation=GENERATION - 4), build_delta(B)]
     assert node.state.apply([*deltas, build_delta(C, generation=GENERATION - 2)], B) == 3
-    assert node.state.drain_events() == [EndpointJoined(endpoint, node.view(endpoint)) for endpoint in (C, B, A)]
+    assert node.table.drain_events() == [EndpointJoined(endpoint, node.view(endpoint)) for endpoint in (C, B, A)]
 
 
 def test_a_running_endpoint_may_publish_ahead_of_its_known_heartbeat(node: StateDriver) -> None:
     node.add_member()
     assert node.apply(A, {"key": "x"}, version_of(HEARTBEAT + 1, 0)) == 1
     assert (node.view().get("key"), dict(node.state.rejected)) == ("x", {})
-
-
-def test_a_new_version_affects_only_its_own_slot(node: StateDriver) -> None:
-    node.add_member(A)
-    node.add_member(B)
-    node.state.publish({"key": "x"}, 20, {})
-    node.apply(A, {"key": "x"}, 30)
-    assert [node.view(endpoint).states_version for endpoint in (LOCAL, A, B)] == [20, 30, 10]
 
 
 # -- tombstones and gc_version -----------------------------------------------------------------------------------------
@@ -179,8 +178,8 @@ def test_gc_version_never_decreases_within_a_generation(node: StateDriver) -> No
     for received, expected in [(5, 5), (3, 5), (8, 8), (0, 8)]:
         node.apply(A, {"key": "x"}, gc_version=received)
         assert node.export().gc_version == expected
-    assert node.table.build_state(node.slot(), 7).reset
-    assert not node.table.build_state(node.slot(), 8).reset
+    assert node.member().build_state(7).reset
+    assert not node.member().build_state(8).reset
     node.apply(A, generation=GENERATION + 2)
     assert node.export().gc_version == 0
 
@@ -229,17 +228,17 @@ def test_an_expired_value_is_reported_once(node: StateDriver) -> None:
     for is_due in (False, True, False):
         node.advance(1)
         node.state.remove_expired()
-        assert node.state.drain_events() == [StateChanged(LOCAL, old, node.view(LOCAL), ("lease",))] * is_due
+        assert node.table.drain_events() == [StateChanged(LOCAL, old, node.view(LOCAL), ("lease",))] * is_due
 
 
 def test_values_that_expire_a_millisecond_apart_are_each_reported_once() -> None:
     node = StateDriver()
     node.state.publish({"a": "x", "b": "x"}, 10, {"a": START.wall_ms + 1000, "b": START.wall_ms + 1001})
-    node.state.drain_events()
+    node.table.drain_events()
     for key in "ab":
         node.advance(1)
         node.state.remove_expired()
-        assert [event.keys for event in node.state.drain_events() if isinstance(event, StateChanged)] == [(key,)]
+        assert [event.keys for event in node.table.drain_events() if isinstance(event, StateChanged)] == [(key,)]
 
 
 # -- the local node ----------------------------------------------------------------------------------------------------
@@ -251,7 +250,7 @@ def test_local_versions_and_generations_must_increase(node: StateDriver) -> None
         with pytest.raises(ValueError, match="version"):
             node.state.publish({"key": "y"}, 10 + step, {})
         with pytest.raises(ValueError, match="generation"):
-            node.state.start_generation(GENERATION + step, 1000)
+            node.state.start_generation(GENERATION + step)
     assert node.view(LOCAL).get("key") == "x"
 
 
@@ -259,16 +258,12 @@ def test_a_new_local_generation_starts_empty(node: StateDriver) -> None:
     peer = node.add_member()
     node.state.publish({"key": "x", "deleted": None}, 10, {})
     node.state.purge_tombstones(10)
-    node.state.record_peer_knowledge(A, GENERATION, 10)
-    node.state.start_generation(GENERATION + 2, 500)
-    assert node.export(LOCAL) == EndpointState(LOCAL, GENERATION + 2, 500, 1, 0, 0)
-    assert node.table.acked_local_version[peer] == 0
-    assert node.table.started_ms[node.state.local_slot] == (GENERATION + 2) * 1000
+    node.state.record_peer_knowledge(peer, GENERATION, 10)
+    node.state.start_generation(GENERATION + 2)
+    assert node.export(LOCAL) == EndpointState(LOCAL, GENERATION + 2, 1000, 1, 0, 0)
+    assert peer.acked_local_version == 0
     assert node.state.sender == Sender("shop", PROTOCOL_VERSION, LOCAL, GENERATION + 2)
     assert (node.view(LOCAL).liveness, node.view(LOCAL).confirmed) == (Liveness.ALIVE, True)
-    for expected in (2000, 2001):
-        node.state.tick(1000.0)
-        assert node.view(LOCAL).heartbeat == expected
 
 
 @pytest.mark.parametrize(
@@ -289,7 +284,7 @@ def test_peers_cannot_change_the_local_state(node: StateDriver, fields: dict[str
     assert node.state.apply([claim], A) == 0
     assert (node.export(LOCAL), node.state.claims, node.state.needs_new_generation) == (before, [claim], must_refute)
     node.state.apply([before], A)
-    node.state.record_peer_knowledge(A, GENERATION, 10)
+    node.state.record_peer_knowledge(None, GENERATION, 10)
     receive_heartbeat(node, 1, LOCAL)
     assert node.state.needs_new_generation == must_refute
 
@@ -297,10 +292,15 @@ def test_peers_cannot_change_the_local_state(node: StateDriver, fields: dict[str
 def test_the_version_that_a_peer_acknowledged_only_increases(node: StateDriver) -> None:
     peer = node.add_member()
     node.state.publish({"key": "x"}, 10, {})
-    for sender, generation, version in [(A, GENERATION, 8), (A, GENERATION, 5), (A, 7, 99), (B, GENERATION, 10)]:
+    for sender, generation, version in [
+        (peer, GENERATION, 8),
+        (peer, GENERATION, 5),
+        (peer, 7, 99),
+        (None, GENERATION, 10),
+    ]:
         node.state.record_peer_knowledge(sender, generation, version)
-        assert (node.table.acked_local_version[peer], node.state.needs_new_generation) == (8, False)
-    node.state.record_peer_knowledge(B, GENERATION, 11)
+        assert (peer.acked_local_version, node.state.needs_new_generation) == (8, False)
+    node.state.record_peer_knowledge(None, GENERATION, 11)
     assert node.state.needs_new_generation
 
 
@@ -308,12 +308,6 @@ def test_the_version_that_a_peer_acknowledged_only_increases(node: StateDriver) 
 def test_a_digest_cannot_advance_the_local_heartbeat(node: StateDriver, heartbeat: int) -> None:
     receive_heartbeat(node, heartbeat, LOCAL)
     assert (node.view(LOCAL).heartbeat, node.state.needs_new_generation, dict(node.state.rejected)) == (1, True, {})
-
-
-def test_a_false_local_heartbeat_is_detected_among_other_digests(node: StateDriver) -> None:
-    slots = np.array([node.add_member(), node.state.local_slot])
-    node.state.apply_heartbeats(slots, np.array([HEARTBEAT + 1, 2]), A)
-    assert (node.view().heartbeat, node.state.needs_new_generation) == (HEARTBEAT + 1, True)
 
 
 # -- rejection ---------------------------------------------------------------------------------------------------------
@@ -347,17 +341,17 @@ def test_an_invalid_state_is_counted_and_ignored(accepted: EndpointState, reject
 
 
 def test_setting_the_clock_back_does_not_invalidate_a_generation(node: StateDriver) -> None:
-    node.state.now = Now(START.monotonic + 1, START.wall - 5 * DAY)
-    assert node.state.latest_wall_seconds == START.wall + 1
+    node.table.now = Now(START.monotonic + 1, START.wall - 5 * DAY)
+    assert node.table.generation_max == START.wall + 1 + DAY
     assert node.apply() == 1
 
 
 def test_only_newer_and_possible_heartbeats_are_applied(node: StateDriver) -> None:
-    slot = node.add_member()
+    member = node.add_member()
     node.advance(0.5)
     for heartbeat in (HEARTBEAT - 1, HEARTBEAT, HEARTBEAT_MAX + 1, HEARTBEAT_MAX + 1):
         receive_heartbeat(node, heartbeat)
-    assert (node.view().heartbeat, node.table.received_at[slot]) == (HEARTBEAT, START.monotonic)
+    assert (member.heartbeat, member.heartbeat_at) == (HEARTBEAT, START.monotonic)
     receive_heartbeat(node, HEARTBEAT_MAX)
     assert (node.view().heartbeat, node.state.needs_new_generation) == (HEARTBEAT_MAX, False)
     assert dict(node.state.rejected) == {"invalid_heartbeat": 2}
@@ -371,7 +365,6 @@ def test_a_stopped_generation_accepts_nothing_after_its_last_tick(node: StateDri
         assert node.apply(A, {"late": "x"}, version_of(HEARTBEAT + 1, 0), heartbeat=HEARTBEAT + 1) == 0
     assert (node.view().heartbeat, set(node.view().metadata)) == (HEARTBEAT, {"STATUS", "early"})
     assert dict(node.state.rejected) == {"after_last_words": 2}
-    assert node.state.detector.windows.sample_counts(np.array([node.slot()])).tolist() == [0]
 
 
 @pytest.mark.parametrize(("solicited", "accepted"), [(True, 3), (False, 2)])
@@ -393,13 +386,14 @@ def test_only_down_unconfirmed_endpoints_are_evicted_at_the_limit(
 ) -> None:
     monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", limit)
     member, newcomer = "127.0.1.1:7000", "127.0.1.2:7000"
-    node.state.mark_dead(node.add_member(member), "convicted")
+    node.add_member(member)
+    node.mark_down(member)
     node.state.apply([build_delta(A), build_delta(B), build_delta(C, {"STATUS": LEFT})], member)
-    node.state.mark_dead(node.slot(A), "convicted")
+    node.mark_down()
     old = node.view()
-    node.state.drain_events()
+    node.table.drain_events()
     assert node.state.apply([build_delta(newcomer)], member, solicited=solicited) == 1
-    assert node.state.drain_events()[:-1] == [EndpointForgotten(A, old, "silent")] * is_evicted
+    assert node.table.drain_events()[:-1] == [EndpointForgotten(A, old, "silent")] * is_evicted
     assert node.state.quarantine.is_rejected(A, GENERATION, START.monotonic + 59) == is_evicted
     assert not node.state.quarantine.is_rejected(A, GENERATION, START.monotonic + 60)
 
@@ -418,7 +412,7 @@ def test_states_are_solicited_by_default(node: StateDriver, monkeypatch: pytest.
 def test_each_eviction_makes_room_for_one_new_endpoint(node: StateDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_module, "UNCONFIRMED_ENDPOINTS_MAX", 3)
     node.state.apply([build_delta(A), build_delta(B), build_delta(C)], A)
-    node.state.mark_dead(node.slot(A), "convicted")
+    node.mark_down()
     deltas = [build_delta(f"127.0.1.{host}:7000") for host in range(3)]
     assert node.state.apply(deltas, B, solicited=False) == 1
 
@@ -442,38 +436,34 @@ def test_a_known_endpoint_is_allowed_outside_the_networks() -> None:
 )
 def test_a_restart_discards_the_previous_generation(node: StateDriver, old_id: str, new_id: str, event: type) -> None:
     node.apply(A, {"key": "x", **({"HOST_ID": old_id} if old_id else {})})
-    slot = node.slot()
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
-    node.state.mark_probe_sent(slot)
-    node.state.drain_events()
+    node.reply()
+    node.table.drain_events()
     old = node.view()
     node.advance(1)
     delta = build_delta(A, {"HOST_ID": new_id} if new_id else {}, 5, generation=GENERATION + 1, heartbeat=3)
     assert node.state.apply([delta], B) == 1
     assert (node.export(), node.view().liveness) == (delta, Liveness.UNKNOWN)
-    assert node.state.drain_events() == [event(A, old, node.view())]
-    assert (node.table.probe_generation[slot], node.table.started_ms[slot]) == (0, (GENERATION + 1) * 1000)
-    assert node.state.detector.windows.sample_counts(np.array([slot])).tolist() == [1]
-    assert [node.state.find_endpoint(host_id) for host_id in "ab"] == [A if new_id == name else None for name in "ab"]
+    assert node.table.drain_events() == [event(A, old, node.view())]
+    assert [find_endpoint(node, host_id) for host_id in "ab"] == [A if new_id == name else None for name in "ab"]
 
 
 @pytest.mark.parametrize("generation", [GENERATION, GENERATION + 1])
 @pytest.mark.parametrize("status", [SHUTDOWN, LEFT, f"removed,id,{START.wall_ms + 1}"])
 def test_a_terminal_status_marks_a_member_down(node: StateDriver, status: str, generation: int) -> None:
-    slot, name = node.add_member(), status.partition(",")[0]
+    node.add_member()
+    name = status.partition(",")[0]
     old = node.view()
     node.apply(A, {"STATUS": status, **({"REMOVED_BY": "b"} if name == "removed" else {})}, 20, generation=generation)
-    node.state.handle_probe_reply(slot, build_reply(generation, HEARTBEAT))
+    node.reply()
     new = node.view()
-    events = [event for event in node.state.drain_events() if not isinstance(event, StateChanged)]
+    events = [event for event in node.table.drain_events() if not isinstance(event, StateChanged)]
     if generation > GENERATION and name != "removed":  # a removal is not a restart
         assert isinstance(events.pop(0), EndpointRestarted)
     dead, *rest = events
     assert isinstance(dead, EndpointDead)
     assert (dead.endpoint, dead.old.alive, dead.new, dead.reason) == (A, True, new, name)
     assert rest == {"LEFT": [EndpointLeft(A, old, new)], "removed": [EndpointRemoved(A, old, new, "b")]}.get(name, [])
-    assert (new.liveness, list_probe_candidates(node)) == (Liveness.DOWN, [])
-    assert node.state.unreachable_slots().tolist() == ([slot] if status == SHUTDOWN else [])
+    assert new.liveness is Liveness.DOWN
 
 
 @pytest.mark.parametrize("extra", [{}, {"REMOVED_BY": "b"}])
@@ -481,16 +471,10 @@ def test_a_departure_is_reported_once(node: StateDriver, extra: dict[str, str]) 
     node.apply(A, {"STATUS": LEFT, **extra})
     view = node.view()
     event = EndpointRemoved(A, view, view, "b") if extra else EndpointLeft(A, view, view)
-    assert node.state.drain_events() == [EndpointJoined(A, view), event]
+    assert node.table.drain_events() == [EndpointJoined(A, view), event]
     node.apply(A, {"key": "x"}, 20)
     node.apply(A, {"STATUS": LEFT}, generation=GENERATION + 1)
     assert node.drain_event_types() == [StateChanged, EndpointRestarted]
-
-
-@pytest.mark.parametrize(("age", "expected_age"), [(10, 10), (500, HEARTBEAT)])
-def test_a_removal_starts_when_the_operator_ordered_it(node: StateDriver, age: int, expected_age: int) -> None:
-    node.apply(A, {"STATUS": f"removed,a,{START.wall_ms + (3 * DAY - age) * 1000}", "REMOVED_BY": "b"})
-    assert node.table.started_ms[node.slot()] == START.wall_ms - expected_age * 1000
 
 
 # -- host ids and replacement ------------------------------------------------------------------------------------------
@@ -502,67 +486,66 @@ def test_a_host_id_conflict_is_resolved_once_the_winner_replies(
 ) -> None:
     node.add_member(A, HOST_ID="id")
     node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + step)
-    assert node.state.find_endpoint("id") == A
+    assert find_endpoint(node, "id") == A
     if winner == B:
-        node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION + step, HEARTBEAT))
-    event = node.state.drain_events()[-1]
+        node.reply(B)
+    event = node.table.drain_events()[-1]
     assert isinstance(event, EndpointReplaced)
     assert (event.endpoint, event.old.endpoint, event.new) == (winner, loser, node.view(winner))
-    assert (node.state.find_endpoint("id"), loser in node.table) == (winner, False)
+    assert (find_endpoint(node, "id"), loser in node.table) == (winner, False)
     assert node.state.quarantine.is_rejected_forever(loser, event.old.generation)
 
 
 def test_a_down_endpoint_loses_its_host_id_even_to_an_older_generation(node: StateDriver) -> None:
-    node.state.mark_dead(node.add_member(A, HOST_ID="id"), "convicted")
+    node.add_member(A, HOST_ID="id")
+    node.mark_down()
     node.add_member(B, generation=GENERATION - 2, HOST_ID="id")
-    assert (node.state.find_endpoint("id"), A in node.table) == (B, False)
+    assert (find_endpoint(node, "id"), A in node.table) == (B, False)
 
 
 def test_the_first_unverified_claim_keeps_the_host_id(node: StateDriver) -> None:
     node.apply(A, {"HOST_ID": "id"})
     node.apply(B, {"key": "x"}, generation=GENERATION - 2)
     node.apply(B, {"HOST_ID": "id"}, 20, generation=GENERATION - 2)
-    assert (node.state.find_endpoint("id"), len(node.table)) == (A, 3)
-    node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION - 2, HEARTBEAT))
-    assert (node.state.find_endpoint("id"), len(node.table)) == (B, 3)
+    assert (find_endpoint(node, "id"), len(node.table)) == (A, 3)
+    node.reply(B)
+    assert (find_endpoint(node, "id"), len(node.table)) == (B, 3)
 
 
 def test_convicting_an_unverified_claim_removes_it(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="id")
     node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
-    node.advance(60)
-    node.state.convict_silent(only_unknown=True)
+    node.mark_down(B)
     assert (node.view(A).alive, B in node.table) == (True, False)
 
 
 @pytest.mark.parametrize("step", [-2, 2])
 def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateDriver, step: int) -> None:
     node.state.publish({"HOST_ID": "id"}, 10, {})
-    node.state.claim_host_id()
     node.apply(A, {"HOST_ID": "id"}, generation=GENERATION + step)
-    assert (node.state.host_id_winner, A in node.table) == (None, step > 0)
+    assert (node.state.hosts.winner, A in node.table) == (None, step > 0)
     if step > 0:
-        node.state.handle_probe_reply(node.slot(), build_reply(GENERATION + step, HEARTBEAT))
-        assert (node.state.host_id_winner, LOCAL in node.table) == (A, True)
+        node.reply()
+        assert (node.state.hosts.winner, LOCAL in node.table) == (A, True)
 
 
 def test_a_changed_or_deleted_host_id_no_longer_resolves(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="old")
     node.apply(A, {"HOST_ID": "new"}, 20)
-    assert (node.state.find_endpoint("old"), node.state.find_endpoint("new")) == (None, A)
+    assert (find_endpoint(node, "old"), find_endpoint(node, "new")) == (None, A)
     node.apply(A, {"HOST_ID": build_tombstone(30)}, 30)
-    assert node.state.get_host_id(node.slot()) is None
+    assert node.view().host_id is None
 
 
 def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="ab")
     node.add_member(B, HOST_ID="aBc")
     node.state.restore_peers({}, [SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))])
-    assert [node.state.expand_host_id(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
+    assert [node.state.hosts.expand(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
     with pytest.raises(ValueError, match="ambiguous"):
-        node.state.expand_host_id("a")
+        node.state.hosts.expand("a")
     node.apply(B, generation=GENERATION + 2)
-    assert node.state.expand_host_id("a") == "ab"
+    assert node.state.hosts.expand("a") == "ab"
 
 
 @pytest.mark.parametrize(
@@ -578,17 +561,16 @@ def test_a_member_replaces_only_a_down_node_up_to_the_named_generation(
     node: StateDriver, status: str, is_down: bool, step: int, is_replaced: bool
 ) -> None:
     node.apply(C, {"STATUS": "BOOT", "REPLACES": "other,1"})
-    slot = node.add_member(A, HOST_ID="a")
+    node.add_member(A, HOST_ID="a")
     node.apply(B, {"STATUS": status, "REPLACES": f"unknown,1;a,{GENERATION + step}"})
     if is_down:
-        node.state.mark_dead(slot, "convicted")
+        node.mark_down()
     assert (A not in node.table) == is_replaced
 
 
 def test_the_local_node_replaces_a_node_without_waiting_for_a_conviction(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="a")
     node.state.publish({"STATUS": "NORMAL", "HOST_ID": "me"}, 10, {})
-    node.state.claim_host_id()
     node.state.publish({"REPLACES": f"me,{GENERATION};a,{GENERATION}"}, 20, {})
     assert (A in node.table, LOCAL in node.table) == (False, True)
 
@@ -627,7 +609,7 @@ def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     assert (view.generation, view.liveness, view.confirmed) == (0, Liveness.DOWN, True)
     assert view._versioned == {"HOST_ID": VersionedValue(0, "a")}
     node.apply(A)
-    assert node.state.drain_events() == [EndpointJoined(A, node.view())]
+    assert node.table.drain_events() == [EndpointJoined(A, node.view())]
     assert node.state.saved_peers.all() == []
 
 
@@ -642,11 +624,9 @@ def test_restoring_skips_known_and_disallowed_addresses() -> None:
 def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: StateDriver) -> None:
     node.add_member(B, REPLACES=f"abc,{GENERATION}")
     node.add_member(A, HOST_ID="abc", REPLACES="other,1")
-    assert node.state.expand_host_id("a") == "abc"
-    node.advance(60)
-    node.state.handle_probe_reply(node.slot(B), build_reply(GENERATION, HEARTBEAT + 60))
-    node.state.convict_silent()
-    assert (A in node.table, node.state.expand_host_id("a")) == (False, "a")
+    assert node.state.hosts.expand("a") == "abc"
+    node.mark_down(A)
+    assert (A in node.table, node.state.hosts.expand("a")) == (False, "a")
 
 
 # -- expiry ------------------------------------------------------------------------------------------------------------
@@ -662,15 +642,14 @@ def assert_forgotten_after(node: StateDriver, seconds: float) -> None:
 
 def test_a_departed_generation_expires_and_never_returns(node: StateDriver) -> None:
     node.state.publish({"STATUS": LEFT}, 10, {})
-    slot = node.add_member()
+    node.add_member()
     node.apply(A, {"STATUS": LEFT}, 20)
     old = node.view()
-    node.state.drain_events()
+    node.table.drain_events()
     for step, events in [(49, []), (1, [EndpointForgotten(A, old, "expired")])]:
         node.advance(step)
         node.state.remove_expired()
-        assert node.state.drain_events() == events
-    assert node.state.detector.windows.sample_counts(np.array([slot])).tolist() == [0]
+        assert node.table.drain_events() == events
     node.advance(DAY)
     assert (node.apply(A), dict(node.state.rejected)) == (0, {"quarantined": 1})
     assert node.apply(A, generation=GENERATION + 1) == 1
@@ -693,11 +672,11 @@ def test_a_silent_non_member_is_forgotten_and_quarantined(
     node.advance(5)
     receive_heartbeat(node, HEARTBEAT + 1)
     if is_confirmed:
-        node.state.handle_probe_reply(node.slot(), build_reply(GENERATION, HEARTBEAT + 1))
-    node.state.mark_dead(node.slot(), "convicted")
+        node.reply()
+    node.mark_down()
     old = node.view()
     assert_forgotten_after(node, seconds)
-    assert node.state.drain_events()[-1] == EndpointForgotten(A, old, "silent")
+    assert node.table.drain_events()[-1] == EndpointForgotten(A, old, "silent")
     for step, entries in [(60 * max(1, interval_ms / 1000) - 2**-8, 1), (2**-8, 0)]:
         node.advance(step)
         node.state.remove_expired()
@@ -705,7 +684,8 @@ def test_a_silent_non_member_is_forgotten_and_quarantined(
 
 
 def test_members_and_endpoints_that_are_not_down_are_kept(node: StateDriver) -> None:
-    node.state.mark_dead(node.add_member(A), "convicted")
+    node.add_member(A)
+    node.mark_down()
     node.apply(B)
     node.advance(10 * DAY)
     node.state.remove_expired()
@@ -723,13 +703,14 @@ def test_a_down_member_is_forgotten_relative_to_its_last_heartbeat(heartbeat: in
 
 
 @pytest.mark.parametrize("later_heartbeats", [0, 20])
-def test_a_member_with_a_slow_clock_is_forgotten_relative_to_its_last_reply(later_heartbeats: int) -> None:
-    node = StateDriver(forget_seconds=1000)
-    slot = node.add_member(A, generation=GENERATION - 500)
+def test_a_member_with_a_slow_clock_is_forgotten_relative_to_its_conviction(later_heartbeats: int) -> None:
+    """The local timeout is 30 intervals short, so that a late conviction does not make this node forget it last."""
+    node = StateDriver(failure_detection="heartbeats", forget_seconds=1000)
+    node.add_member(A, generation=GENERATION - 500)
     node.advance(later_heartbeats)
     receive_heartbeat(node, HEARTBEAT + later_heartbeats)
-    node.state.mark_dead(slot, "convicted")
-    assert_forgotten_after(node, 1000)
+    node.mark_down()
+    assert_forgotten_after(node, 970 - 2**-8)
 
 
 @pytest.mark.parametrize(("forget_seconds", "seconds"), [(1000, 1000), (9 * DAY, 3 * DAY)])
@@ -740,7 +721,7 @@ def test_a_restored_address_expires_without_an_event(forget_seconds: int, second
     node.state.remove_expired()
     assert node.state.saved_peers.all() == []
     assert_forgotten_after(node, seconds - 10)
-    assert node.state.drain_events() == []
+    assert node.table.drain_events() == []
 
 
 def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: StateDriver) -> None:
@@ -748,157 +729,155 @@ def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: St
     assert_forgotten_after(node, 300)
 
 
-def test_a_down_member_with_the_lowest_version_is_kept(node: StateDriver) -> None:
-    node.apply(A, {"STATUS": "NORMAL"}, 1)
-    node.state.handle_probe_reply(node.slot(), build_reply(GENERATION, HEARTBEAT))
-    node.state.mark_dead(node.slot(), "convicted")
-    node.advance(DAY)
-    node.state.remove_expired()
-    assert A in node.table
-
-
 def test_a_confirmed_endpoint_with_a_partial_state_is_forgotten(node: StateDriver) -> None:
     node.state.restore_peers({A: "a"})
     node.apply(A, {"STATUS": "NORMAL"}, from_version=5)
-    node.state.mark_dead(node.slot(), "convicted")
+    node.mark_down()
     assert_forgotten_after(node, 30)
 
 
 def test_a_down_member_does_not_get_the_timeout_of_a_joining_node() -> None:
     node = StateDriver(forget_seconds=100)
-    node.state.mark_dead(node.add_member(), "convicted")
+    node.add_member()
+    node.mark_down()
     assert_forgotten_after(node, 100)
 
 
 def test_a_member_that_never_replied_is_forgotten_by_its_own_clock() -> None:
-    node = StateDriver(forget_seconds=1000)
+    node = StateDriver(failure_detection="heartbeats", forget_seconds=1000)
     node.state.restore_peers({A: ""})
     node.apply(A, {"STATUS": "NORMAL"}, heartbeat=HEARTBEAT - 50)
-    node.state.mark_dead(node.slot(), "convicted")
+    node.mark_down()
     assert_forgotten_after(node, 950)
 
 
-# -- liveness ----------------------------------------------------------------------------------------------------------
+# -- verdicts ----------------------------------------------------------------------------------------------------------
 
 
-def test_only_a_reply_in_the_current_generation_makes_an_endpoint_alive(node: StateDriver) -> None:
+@pytest.mark.parametrize("offset", [-50, 0, 10**9])
+def test_a_conviction_is_never_dated_in_the_future(node: StateDriver, offset: int) -> None:
+    node.apply(A, verdict=2, convicted_seconds=int(START.wall) + offset)
+    assert node.export().convicted_seconds == int(START.wall) + min(0, offset)
+
+
+def test_only_a_higher_verdict_can_postpone_the_date_of_a_conviction(node: StateDriver) -> None:
+    now = int(START.wall)
+    for verdict, age, expected_age in [(2, 50, 50), (2, 10, 50), (4, 90, 50), (6, 20, 20)]:
+        node.apply(A, verdict=verdict, convicted_seconds=now - age)
+        assert node.export().convicted_seconds == now - expected_age
+
+
+def test_verdicts_are_ignored_without_monitors() -> None:
+    """No member could outbid a forged admission, so every copy of it would revive a dead member."""
+    node = StateDriver(failure_detection="heartbeats")
+    node.add_member()
+    node.mark_down()
+    node.apply(A, verdict=1, convicted_seconds=int(START.wall))
+    assert (node.view().liveness, node.export().verdict, node.export().convicted_seconds) == (Liveness.DOWN, 0, 0)
+
+
+# -- probes and timeouts with gossiped heartbeats ----------------------------------------------------------------------
+
+
+class HeartbeatDriver(StateDriver):
+    """The state of a node together with its probes and its failure detection."""
+
+    def __init__(self, phi_threshold: float = 8.0) -> None:
+        super().__init__(failure_detection="heartbeats")
+        self.probes = Probes(self.state, Random(1))
+        self.detection = GossipedHeartbeats(self.state, self.probes, phi_threshold=phi_threshold)
+
+    def send_probes(self) -> list[str]:
+        return [effect.peer for effect in self.probes.send_waiting() if isinstance(effect, Send)]
+
+    def fail_probe(self, generation: int = GENERATION) -> None:
+        self.probes.record_outcome(A, EchoRequest(self.state.sender, generation))
+
+    def run(self, seconds: float) -> None:
+        """Run a round every quarter of a second, so that no gap counts as a pause."""
+        for _ in range(int(4 * seconds)):
+            self.advance(0.25)
+            self.detection.start_round()
+
+
+def test_an_endpoint_is_alive_after_its_first_reply_and_needs_no_further_probe() -> None:
+    node = HeartbeatDriver()
     node.apply()
-    slot, old = node.slot(), node.view()
-    node.state.drain_events()
-    node.state.handle_probe_reply(slot, build_reply(GENERATION - 2, HEARTBEAT + 1))
-    assert (node.view(), node.state.live_slots().tolist()) == (old, [])
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
-    assert node.drain_event_types() == [EndpointAlive]
-    assert (node.view().confirmed, node.state.live_slots().tolist(), list_probe_candidates(node)) == (True, [slot], [])
+    assert (node.view().liveness, node.view().confirmed, node.send_probes()) == (Liveness.UNKNOWN, False, [A])
+    node.probes.record_outcome(A, EchoRequest(node.state.sender, GENERATION))
+    node.reply()
+    node.reply()
+    assert (node.drain_event_types(), node.view().confirmed) == ([EndpointJoined, EndpointAlive], True)
     receive_heartbeat(node, HEARTBEAT + 1)
-    assert (list_probe_candidates(node), node.state.unreachable_slots().tolist()) == ([], [])
+    node.probes.start_round()
+    assert node.send_probes() == []
 
 
 @pytest.mark.parametrize(("heartbeat", "is_applied"), [(99, False), (100, False), (101, True), (10**9, False)])
-def test_a_reply_advances_only_a_newer_possible_heartbeat(node: StateDriver, heartbeat: int, is_applied: bool) -> None:
-    slot = node.add_member()
+def test_a_reply_advances_only_a_newer_possible_heartbeat(heartbeat: int, is_applied: bool) -> None:
+    node = HeartbeatDriver()
+    member = node.add_member()
     node.advance(1)
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, heartbeat))
-    assert node.view().heartbeat == (heartbeat if is_applied else HEARTBEAT)
-    assert node.table.received_at[slot] == START.monotonic + is_applied
-    assert node.table.replied_at[slot] == START.monotonic + 1
+    node.detection.handle_probe_reply(member, EchoReply(build_sender(A), heartbeat))
+    assert member.heartbeat == (heartbeat if is_applied else HEARTBEAT)
+    assert (member.heartbeat_at, member.replied_at) == (START.monotonic + is_applied, START.monotonic + 1)
 
 
-def test_the_age_in_a_reply_determines_the_heartbeat_time(node: StateDriver) -> None:
-    slot = node.add_member()
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT + 1, 250))
-    assert node.table.generated_at[slot] == START.monotonic - 0.25
-
-
-def test_an_endpoint_gets_one_probe_at_a_time_and_one_per_round(node: StateDriver) -> None:
+def test_an_endpoint_gets_one_probe_at_a_time_and_one_per_round() -> None:
+    node = HeartbeatDriver()
     node.apply()
-    slot = node.slot()
-    assert list_probe_candidates(node) == [A]
-    node.state.mark_probe_sent(slot)
-    node.table.probed_this_round[:] = False  # the engine starts a new round
-    node.state.handle_probe_failure(slot, GENERATION - 2)
-    assert list_probe_candidates(node) == []
-    node.state.handle_probe_failure(slot, GENERATION)
-    assert list_probe_candidates(node) == [A]
-    node.state.mark_probe_sent(slot)
-    node.state.handle_probe_failure(slot, GENERATION)
-    assert list_probe_candidates(node) == []
+    assert node.send_probes() == [A]
+    node.fail_probe(GENERATION - 2)
+    node.probes.start_round()
+    assert node.send_probes() == []
+    node.fail_probe()
+    node.probes.start_round()
+    assert node.send_probes() == [A]
+    node.fail_probe()
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert node.send_probes() == []
 
 
-def test_a_down_endpoint_is_probed_once_per_new_heartbeat(node: StateDriver) -> None:
+def test_a_down_endpoint_is_probed_once_per_new_heartbeat() -> None:
+    node = HeartbeatDriver()
+    node.add_member()
+    assert node.send_probes() == []
+    node.mark_down()
+    assert node.send_probes() == []
+    receive_heartbeat(node, HEARTBEAT + 1)
+    assert node.send_probes() == [A]
+    node.fail_probe()
+    node.probes.start_round()
+    assert node.send_probes() == []
+
+
+def test_a_stopped_generation_is_not_probed() -> None:
+    node = HeartbeatDriver()
     node.apply()
-    slot = node.slot()
-    node.state.mark_dead(slot, "convicted")
-    assert (list_probe_candidates(node), node.drain_event_types()) == ([], [EndpointJoined])
-    receive_heartbeat(node, HEARTBEAT + 1)
-    assert list_probe_candidates(node) == [A]
-    node.state.mark_probe_sent(slot)
-    node.state.handle_probe_failure(slot, GENERATION)
-    node.table.probed_this_round[:] = False
-    assert list_probe_candidates(node) == []
+    node.apply(A, {"STATUS": SHUTDOWN}, 20)
+    assert node.send_probes() == []
 
 
-def test_raising_and_clearing_a_suspicion_follow_the_allowed_transitions(node: StateDriver) -> None:
-    slot = node.add_member()
-    alive = node.view()
-    suspect, down = replace(alive, liveness=Liveness.SUSPECT), replace(alive, liveness=Liveness.DOWN)
-    node.state.clear_suspicion(slot)
-    node.state.mark_suspect(slot)
-    node.state.mark_suspect(slot)
-    node.state.handle_probe_reply(slot, build_reply(GENERATION, HEARTBEAT))
-    assert node.state.drain_events() == [EndpointSuspected(A, alive, suspect)]
-    node.state.clear_suspicion(slot)
-    node.state.mark_dead(slot, "convicted", (B,))
-    node.state.mark_suspect(slot)
-    node.state.clear_suspicion(slot)
-    assert node.state.drain_events() == [
-        EndpointTrusted(A, suspect, alive),
-        EndpointDead(A, alive, down, "convicted", (B,)),
-    ]
-
-
-def test_a_cleared_suspect_needs_no_further_probe(node: StateDriver) -> None:
-    slot = node.add_member()
-    node.state.mark_suspect(slot)
-    receive_heartbeat(node, HEARTBEAT + 1)
-    assert list_probe_candidates(node) == [A]
-    node.state.clear_suspicion(slot)
-    assert list_probe_candidates(node) == []
-
-
+# Phi reaches 8 after 8 ln(10) = 18.42 mean intervals, and the first interval is assumed to be 2 s.
 @pytest.mark.parametrize(
-    ("seconds", "options", "down"),
-    [
-        (18.25, {}, set()),  # phi reaches 8 after 8 ln(10) = 18.42 mean intervals
-        (18.5, {}, {A, B}),
-        (18.5, {"only_unknown": True}, {B}),
-    ],
+    ("threshold", "seconds", "down"), [(8.0, 36.75, set()), (8.0, 37.0, {A, B}), (0.01, 0.25, {A, B})]
 )
-def test_silence_convicts_after_the_timeout(
-    node: StateDriver, seconds: float, options: dict[str, Any], down: set[str]
-) -> None:
+def test_silence_convicts_after_the_timeout(threshold: float, seconds: float, down: set[str]) -> None:
+    node = HeartbeatDriver(threshold)
     node.add_member(A)
     node.apply(B)
-    node.state.drain_events()
-    node.advance(seconds)
-    node.state.convict_silent(**options)
+    node.run(seconds)
     assert {endpoint for endpoint in (LOCAL, A, B) if node.view(endpoint).liveness is Liveness.DOWN} == down
-    reasons = [event.reason for event in node.state.drain_events() if isinstance(event, EndpointDead)]
+    reasons = [event.reason for event in node.table.drain_events() if isinstance(event, EndpointDead)]
     assert reasons == ["convicted"] * (A in down)
 
 
-def test_there_is_no_minimum_silence(node: StateDriver) -> None:
-    node.state.detector.threshold = 0.01
+def test_a_restart_resets_the_arrival_window() -> None:
+    node = HeartbeatDriver()
     node.add_member()
-    node.advance(0.125)
-    node.state.convict_silent()
-    assert node.view().liveness is Liveness.DOWN
-
-
-def test_a_failed_probe_does_not_make_a_live_endpoint_a_probe_candidate(node: StateDriver) -> None:
-    slot = node.add_member()
-    node.state.mark_probe_sent(slot)
-    node.state.handle_probe_failure(slot, GENERATION)
-    node.table.probed_this_round[:] = False
-    assert list_probe_candidates(node) == []
+    for step in range(1, 20):
+        node.run(1)
+        receive_heartbeat(node, HEARTBEAT + step)
+    node.apply(generation=GENERATION + 2)
+    node.run(30)
+    assert node.view().liveness is Liveness.UNKNOWN

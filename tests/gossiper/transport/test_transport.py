@@ -20,11 +20,12 @@ from certificates import open_raw_channel
 
 from gossiper import limits
 from gossiper.core.messages import (
-    DigestColumns,
+    ALL_BUCKETS,
     EchoReply,
     EchoRequest,
     EndpointState,
     Farewell,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
@@ -64,11 +65,11 @@ def make_sender(endpoint: str = "127.0.0.1:7001") -> Sender:
     return Sender("test", 2, endpoint, 100)
 
 
-SYN = GossipDigestSyn(make_sender(), 1_000_000, DigestColumns.from_tuples([("127.0.0.1:7001", 100, 9, 130)]))
+SYN = GossipDigestSyn(make_sender(), 1_000_000, 0, ALL_BUCKETS, (GossipDigest("127.0.0.1:7001", 100, 130),))
 STATE = EndpointState(
     "127.0.0.1:7001", 100, 1000, 9, 0, 130, (("STATUS", VersionedValue(129, "NORMAL")), ("x", VersionedValue(130, "")))
 )
-ACK = GossipDigestAck(make_sender("127.0.0.1:7002"), 1_000_001, SYN.digests, DigestColumns.empty(), (STATE,))
+ACK = GossipDigestAck(make_sender("127.0.0.1:7002"), 1_000_001, (), SYN.digests, (STATE,))
 ACK2 = GossipDigestAck2(make_sender(), (STATE,))
 ECHO = EchoRequest(make_sender(), 100)
 ECHO_REPLY = EchoReply(make_sender("127.0.0.1:7002"), 11)
@@ -263,11 +264,11 @@ async def test_every_request_type_is_handled_and_counted(harness: Harness) -> No
     for kind, message in UNARY_REQUESTS.items():
         size = len(codec.encode(message))
         for metrics, direction in ((sent, "sent"), (received, "received")):
-            assert metrics.value("gossiper_messages_total", kind=kind, form="plain", direction=direction) == 1
-            assert metrics.value("gossiper_message_bytes_total", kind=kind, form="plain", direction=direction) == size
+            assert metrics.value("gossiper_messages_total", kind=kind, direction=direction) == 1
+            assert metrics.value("gossiper_message_bytes_total", kind=kind, direction=direction) == size
     size = len(codec.encode(ACK))
-    assert sent.value("gossiper_message_bytes_total", kind="ack", form="plain", direction="received") == size
-    assert received.value("gossiper_message_bytes_total", kind="ack", form="plain", direction="sent") == size
+    assert sent.value("gossiper_message_bytes_total", kind="ack", direction="received") == size
+    assert received.value("gossiper_message_bytes_total", kind="ack", direction="sent") == size
 
 
 async def test_port_zero_is_resolved_and_a_port_cannot_be_shared(harness: Harness) -> None:
@@ -340,7 +341,7 @@ async def test_a_message_that_is_too_large_is_not_sent(harness: Harness) -> None
     state = EndpointState("127.0.0.1:7001", 1, 1000, 1, 0, 1, (("x", value),))
 
     def handler(request: Request) -> Reply:
-        return GossipDigestAck(make_sender(), 1, DigestColumns.empty(), DigestColumns.empty(), (state,))
+        return GossipDigestAck(make_sender(), 1, states=(state,))
 
     client, _, sent = await harness.start()
     _, server, received = await harness.start(handler)
@@ -348,7 +349,7 @@ async def test_a_message_that_is_too_large_is_not_sent(harness: Harness) -> None
         with pytest.raises(TransportError) as caught:
             await client.send(server, request, TIMEOUT_SECONDS)
         assert (caught.value.reason, caught.value.retriable) == ("too_large", False)
-    assert sent.value("gossiper_messages_total", kind="ack2", form="plain", direction="sent") == 0
+    assert sent.value("gossiper_messages_total", kind="ack2", direction="sent") == 0
     assert received.value("gossiper_send_failures_total", reason="too_large") == 1
 
 
@@ -468,7 +469,7 @@ async def test_stream_delivers_the_requested_heartbeats_and_survives_a_disconnec
         await watcher.task
         assert watcher.heartbeats == [0, 1, 2]
     for metrics, direction in ((sent, "sent"), (received, "received")):
-        assert metrics.value("gossiper_messages_total", kind="heartbeat", form="plain", direction=direction) == 6
+        assert metrics.value("gossiper_messages_total", kind="heartbeat", direction=direction) == 6
 
 
 async def test_stream_reports_a_rejection_a_timeout_and_a_refused_connection(harness: Harness) -> None:
@@ -837,9 +838,9 @@ async def test_rejections_are_logged_once(grpc_harness: GrpcHarness, caplog: pyt
 
 
 async def test_long_messages_are_compressed(grpc_harness: GrpcHarness) -> None:
-    rows = [(f"10.0.{n // 250}.{n % 250}:7000", 1_700_000_000 + n, 9, 130) for n in range(1000)]
-    request = GossipDigestSyn(make_sender(), 1_000_000, DigestColumns.from_tuples(rows))
-    reply = GossipDigestAck(make_sender(), 1_000_000, request.digests, DigestColumns.empty(), ())
+    digests = tuple(GossipDigest(f"10.0.{n // 250}.{n % 250}:7000", 1_700_000_000 + n, 130, 1) for n in range(1000))
+    request = GossipDigestSyn(make_sender(), 1_000_000, 0, ALL_BUCKETS, digests)
+    reply = GossipDigestAck(make_sender(), 1_000_000, requests=digests)
     _, server, _ = await grpc_harness.start(lambda _: reply)
     client, _, _ = await grpc_harness.start()
     relayed_bytes = [0]

@@ -15,16 +15,20 @@ from hypothesis import strategies as st
 from gossiper import limits
 from gossiper.core.endpoints import ENDPOINT_LENGTH_MAX
 from gossiper.core.messages import (
+    ALL_BUCKETS,
+    NO_BUCKETS,
+    Buckets,
     Conviction,
-    DigestColumns,
     EchoReply,
     EchoRequest,
     EndpointState,
     Farewell,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
     Heartbeat,
+    HeartbeatColumn,
     IndirectEchoAck,
     IndirectEchoRequest,
     Liveness,
@@ -52,8 +56,8 @@ from gossiper.wire import codec
 A, B = "10.0.0.1:7000", "10.0.0.2:7000"
 SENDER = Sender("test", 2, A, 100)
 STATE = EndpointState(B, 100, 1000, 9, 16, 130, (("x", VersionedValue(17, "1")), ("y", VersionedValue(144, "2"))))
-SYN = GossipDigestSyn(SENDER, 1, DigestColumns.from_tuples([(A, 100, 9, 130), (B, 99, 8, 128)]))
-ACK = GossipDigestAck(SENDER, 1, SYN.digests, SYN.digests, (STATE,))
+SYN = GossipDigestSyn(SENDER, 1, 0, ALL_BUCKETS, (GossipDigest(A, 100, 130, 0, 9), GossipDigest(B, 99, 128, 1)))
+ACK = GossipDigestAck(SENDER, 1, (), SYN.digests, (STATE,))
 ACK2 = GossipDigestAck2(SENDER, (STATE,))
 
 DECODERS: dict[type[Message], Callable[[bytes], Message]] = {
@@ -98,19 +102,20 @@ SENDERS = st.builds(
     INTEGERS,
     version_min=st.integers(1, 2),
     version_max=st.integers(2, 2**32 - 1),
+    failure_detection=st.sampled_from(["monitors", "heartbeats"]),
 )
-
-
-@st.composite
-def digest_columns(draw: st.DrawFn) -> DigestColumns:
-    rows = []
-    for endpoint in draw(st.lists(ENDPOINTS, unique=True, max_size=6)):
-        heartbeat = draw(INTEGERS)
-        version = draw(st.integers(0, min((heartbeat + 1) * COUNTERS_PER_TICK, limits.INTEGER_MAX) - 1))
-        rows.append((endpoint, draw(INTEGERS), heartbeat, version))
-    digests = DigestColumns.from_tuples(rows)
-    digests.verdicts[:] = [draw(INTEGERS) for _ in rows]
-    return digests
+CHECKSUMS = st.integers(0, 2**64 - 1)
+BUCKET_COUNTS = st.sampled_from([1, 2, 16, limits.BUCKETS_MAX])
+BUCKETS = BUCKET_COUNTS.flatmap(
+    lambda total: st.sets(st.integers(0, total - 1), min_size=1).map(lambda some: Buckets(total, tuple(sorted(some))))
+)
+BUCKET_CHECKSUMS = st.sampled_from([0, 1, 4]).flatmap(lambda count: st.tuples(*[CHECKSUMS] * count))
+DIGESTS = st.lists(
+    st.builds(GossipDigest, ENDPOINTS, INTEGERS, INTEGERS, INTEGERS, INTEGERS),
+    max_size=6,
+    unique_by=lambda digest: digest.endpoint,
+).map(tuple)
+COLUMNS = st.none() | st.builds(HeartbeatColumn, CHECKSUMS, st.lists(st.integers(-(2**63), 2**63 - 1), max_size=6))
 
 
 @st.composite
@@ -137,6 +142,7 @@ def endpoint_states(draw: st.DrawFn, endpoint: str) -> EndpointState:
         gc_version=draw(versions),
         reset=reset,
         verdict=draw(INTEGERS),
+        convicted_seconds=draw(INTEGERS),
     )
 
 
@@ -180,8 +186,11 @@ def view_replies(draw: st.DrawFn) -> ViewReply:
 
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
-    st.builds(GossipDigestSyn, SENDERS, INTEGERS, digest_columns(), receiver=st.text(max_size=40)),
-    st.builds(GossipDigestAck, SENDERS, INTEGERS, digest_columns(), digest_columns(), states_tuples()),
+    st.builds(GossipDigestSyn, SENDERS, INTEGERS, CHECKSUMS, st.just(NO_BUCKETS), st.just(()), COLUMNS),
+    st.builds(GossipDigestSyn, SENDERS, INTEGERS, CHECKSUMS, BUCKETS, DIGESTS, COLUMNS, STRINGS),
+    st.builds(
+        GossipDigestAck, SENDERS, INTEGERS, BUCKET_CHECKSUMS, DIGESTS, states_tuples(), PORTS, COLUMNS, HEALTH_SCORES
+    ),
     st.builds(GossipDigestAck2, SENDERS, states_tuples(), receiver=st.text(max_size=40)),
     st.builds(
         Rumour,
@@ -198,9 +207,9 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     view_replies(),
     st.builds(Receipt, st.integers(0, limits.ENDPOINTS_MAX)),
     st.builds(EchoRequest, SENDERS, INTEGERS),
-    st.builds(EchoReply, SENDERS, INTEGERS, INTEGERS, HEALTH_SCORES),
+    st.builds(EchoReply, SENDERS, INTEGERS, HEALTH_SCORES),
     st.builds(WatchRequest, SENDERS, INTEGERS, st.integers(1, limits.WATCH_HEARTBEATS_MAX)),
-    st.builds(Heartbeat, SENDERS, INTEGERS, INTEGERS, HEALTH_SCORES),
+    st.builds(Heartbeat, SENDERS, INTEGERS, HEALTH_SCORES),
     st.builds(IndirectEchoRequest, SENDERS, SILENT_MEMBERS),
     st.builds(IndirectEchoAck, SENDERS, ENDPOINTS, INTEGERS, INTEGERS),
     st.builds(Suspicion, SENDERS, SILENT_MEMBERS),
@@ -264,7 +273,7 @@ def test_equal_values_are_shared_between_messages_but_validated_against_each_hea
             codec.encode(GossipDigestAck2(SENDER, (dataclasses.replace(STATE, **change),)))
         ).states[0]
 
-    assert decode().values is decode(heartbeat=10, verdict=1).values
+    assert decode().values is decode(heartbeat=10, verdict=2, convicted_seconds=5).values
     with pytest.raises(PeerProtocolError, match="version"):
         decode(heartbeat=8)
 
@@ -343,17 +352,21 @@ def make_rumour(*convictions: Conviction) -> Rumour:
         (WatchRequest(SENDER, 1, 65), "invalid_field", "count"),
         (WatchRequest(SENDER, TOO_HIGH, 1), "invalid_generation", "generation"),
         (Heartbeat(SENDER, TOO_HIGH), "invalid_heartbeat", "heartbeat"),
-        (Heartbeat(SENDER, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat_age_ms"),
-        (Heartbeat(SENDER, 1, 0, 9), "invalid_field", "health_score"),
-        (EchoReply(SENDER, 1, 0, 9), "invalid_field", "health_score"),
+        (Heartbeat(SENDER, 1, 9), "invalid_field", "health_score"),
+        (EchoReply(SENDER, 1, 9), "invalid_field", "health_score"),
         (IndirectEchoAck(SENDER, "b", 1, 1), "invalid_field", "'b'"),
         (IndirectEchoAck(SENDER, B, TOO_HIGH, 1), "invalid_generation", "generation"),
         (IndirectEchoAck(SENDER, B, 1, TOO_HIGH), "invalid_heartbeat", "heartbeat"),
-        (
-            GossipDigestSyn(SENDER, 1, dataclasses.replace(SYN.digests, verdicts=SYN.digests.verdicts + TOO_HIGH)),
-            "invalid_field",
-            "verdict",
-        ),
+        (Removal(SENDER, dataclasses.replace(STATE, convicted_seconds=TOO_HIGH)), "invalid_field", "convicted_seconds"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(3, (0,))), "invalid_field", "power"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(2 * limits.BUCKETS_MAX, (0,))), "invalid_field", "power"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(4, (4,))), "invalid_field", "below"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(4, (2, 1))), "invalid_field", "ascending"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(4, (1, 1))), "invalid_field", "ascending"),
+        (GossipDigestSyn(SENDER, 1, 0, Buckets(1, (0, 1))), "too_large", "buckets"),
+        (GossipDigestAck(SENDER, 1, (0,) * 3), "invalid_field", "power"),
+        (GossipDigestAck(SENDER, 1, (0,) * 2 * limits.BUCKETS_MAX), "invalid_field", "power"),
+        (GossipDigestAck(SENDER, 1, health_score=9), "invalid_field", "health_score"),
     ],
 )
 def test_invalid_field_is_rejected(message: Message, reason: str, detail: str) -> None:
@@ -456,10 +469,9 @@ def test_invalid_sender_is_rejected(message: Any, change: dict[str, Any], reason
     ],
 )
 def test_non_canonical_endpoint_is_rejected(endpoint: str, detail: str) -> None:
-    digests = DigestColumns.from_tuples([(A, 1, 1, 1), (endpoint, 1, 1, 1)])
+    digests = (GossipDigest(A, 1), GossipDigest(endpoint, 1))
     assert_rejected("invalid_field", detail, dataclasses.replace(SYN, digests=digests))
     assert_rejected("invalid_field", detail, dataclasses.replace(ACK, requests=digests))
-    assert_rejected("invalid_field", detail, dataclasses.replace(ACK, heartbeats=digests))
     assert_rejected(
         "invalid_field", detail, dataclasses.replace(ACK2, states=(dataclasses.replace(STATE, endpoint=endpoint),))
     )
@@ -467,27 +479,26 @@ def test_non_canonical_endpoint_is_rejected(endpoint: str, detail: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("row", "reason", "detail"),
+    ("digest", "reason", "detail"),
     [
-        ((B, 2**63, 1, 1), "invalid_generation", B),
-        ((B, limits.INTEGER_MAX, 1, 1), "invalid_generation", "generation"),
-        ((B, 1, 2**64 - 1, 1), "invalid_heartbeat", B),
-        ((B, 1, 1, limits.INTEGER_MAX), "invalid_field", "states_version"),
-        ((B, 1, 1, 32), "invalid_field", "heartbeat"),
-        ((A, 1, 1, 1), "invalid_field", "twice"),
+        (GossipDigest(B, 2**63), "invalid_generation", "generation"),
+        (GossipDigest(B, TOO_HIGH), "invalid_generation", "generation"),
+        (GossipDigest(B, 1, heartbeat=2**64 - 1), "invalid_heartbeat", "heartbeat"),
+        (GossipDigest(B, 1, states_version=TOO_HIGH), "invalid_field", "states_version"),
+        (GossipDigest(B, 1, verdict=TOO_HIGH), "invalid_field", "verdict"),
+        (GossipDigest(A, 2), "invalid_field", "twice"),
     ],
 )
-def test_invalid_digest_is_rejected(row: tuple[str, int, int, int], reason: str, detail: str) -> None:
-    rows = [gossip_pb2.GossipDigest(endpoint=A, generation=1, heartbeat=1, states_version=31)]
-    rows.append(gossip_pb2.GossipDigest(endpoint=row[0], generation=row[1], heartbeat=row[2], states_version=row[3]))
-    wire_sender = gossip_pb2.Sender(cluster_name="test", protocol_version=2, endpoint=A, generation=1)
-    syn = gossip_pb2.GossipDigestSyn(sender=wire_sender, digests=rows)
-    assert_rejected(reason, detail, syn.SerializeToString(), GossipDigestSyn)
-    for ack in (
-        gossip_pb2.GossipDigestAck(sender=wire_sender, requests=rows),
-        gossip_pb2.GossipDigestAck(sender=wire_sender, heartbeats=rows),
-    ):
-        assert_rejected(reason, detail, ack.SerializeToString(), GossipDigestAck)
+def test_invalid_digest_is_rejected(digest: GossipDigest, reason: str, detail: str) -> None:
+    digests = (GossipDigest(A, 1), digest)
+    assert_rejected(reason, detail, dataclasses.replace(SYN, digests=digests))
+    assert_rejected(reason, detail, dataclasses.replace(ACK, requests=digests))
+
+
+def test_digests_without_buckets_are_rejected() -> None:
+    wire = gossip_pb2.GossipDigestSyn.FromString(codec.encode(SYN))
+    wire.ClearField("buckets")
+    assert_rejected("invalid_field", "buckets", wire.SerializeToString(), GossipDigestSyn)
 
 
 def make_values_change(*items: tuple[str, VersionedValue]) -> dict[str, Any]:
@@ -567,7 +578,7 @@ def test_largest_state_is_accepted_and_fits_into_a_message() -> None:
     items.append(("HEALTH", dataclasses.replace(value, value="v" * remaining_bytes)))
     heartbeat = maximum // COUNTERS_PER_TICK
     state = EndpointState(
-        B, maximum, limits.INTERVAL_MS_MAX, heartbeat, 0, maximum, tuple(items), maximum, True, maximum
+        B, maximum, limits.INTERVAL_MS_MAX, heartbeat, 0, maximum, tuple(items), maximum, True, maximum, maximum
     )
     message = GossipDigestAck2(dataclasses.replace(SENDER, cluster_name="c" * 128), (state,))
     data = codec.encode(message)
@@ -588,6 +599,8 @@ def test_duplicate_endpoint_in_states_is_rejected() -> None:
 def test_too_many_digests_or_states_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENDPOINTS_MAX", 1)
     assert_rejected("too_large", "digests", SYN)
+    assert_rejected("too_large", "heartbeats", GossipDigestSyn(SENDER, 1, heartbeats=HeartbeatColumn(0, [0, 0])))
+    assert_rejected("too_large", "heartbeats", GossipDigestAck(SENDER, 1, heartbeats=HeartbeatColumn(0, [0, 0])))
     monkeypatch.setattr(limits, "STATES_PER_MESSAGE_MAX", 1)
     two_states = (STATE, dataclasses.replace(STATE, endpoint=A))
     assert_rejected("too_large", "states", dataclasses.replace(ACK2, states=two_states))

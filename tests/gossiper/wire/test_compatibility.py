@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, get_args
 
-import numpy as np
 import pytest
 
 from gossiper.core import messages as m
@@ -24,60 +23,36 @@ GENERATION: Final = 1_700_000_000
 AS_OF_MS: Final = 1_700_000_009_500
 
 
-def make_column(*values: int) -> m.Int64Column:
-    return np.array(values, dtype=np.int64)
-
-
 SENDER = m.Sender("shop", 2, A, GENERATION, version_min=2, version_max=2)
-DIGESTS = m.DigestColumns(
-    (A, C), make_column(GENERATION, 5), make_column(9, 8), make_column(130, 17), make_column(1, 2)
-)
+DIGESTS = (m.GossipDigest(A, GENERATION, 130, 1), m.GossipDigest(C, 5, 17, 2, 8))
 VALUES = (
     ("STATUS", m.VersionedValue(17, "NORMAL")),
     ("city", m.VersionedValue(18, "Zürich", expires_at_ms=AS_OF_MS)),
     ("old", m.VersionedValue(130, "", deleted=True)),
 )
-STATE = m.EndpointState(A, GENERATION, 1000, 9, 0, 130, VALUES, gc_version=16, reset=True, verdict=3)
-SYMBOLS = np.array([19] * 30 + [20] * 8 + [0, 1], dtype=np.uint8)
-COMPACT_SYN = m.GossipDigestSyn(
-    SENDER,
-    AS_OF_MS,
-    m.DigestColumns.empty(),
-    m.CompactDigests(
-        AS_OF_MS - 5000,
-        40,
-        bytes(range(16)),
-        -1,
-        SYMBOLS,
-        make_column(7),
-        11,
-        4,
-        make_column(2, 9),
-        make_column(1, 3),
-        12,
-    ),
+STATE = m.EndpointState(
+    A, GENERATION, 1000, 9, 0, 130, VALUES, gc_version=16, reset=True, verdict=3, convicted_seconds=GENERATION + 4
 )
-COMPACT_ANSWER = m.CompactAnswer(
-    SYMBOLS, make_column(300), make_column(1, 5), make_column(17, 33), make_column(6), True
-)
+HEARTBEATS_SENDER = replace(SENDER, failure_detection="heartbeats")
+COLUMN = m.HeartbeatColumn(11, [0, -1, 300])
 SILENT_MEMBERS = (m.SilentMember(B, 5, 1500), m.SilentMember(C, 6))
 USER_EVENTS = (m.UserEvent(B, "deploy", b"v2", 5, 1),)
 OPINION = m.Opinion(A, m.Liveness.SUSPECT, 6, 8, 1.5, 2.5, monitoring=True, suspecting=True)
 MESSAGES: Final[dict[str, m.Message]] = {
-    "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, DIGESTS, receiver="b"),
-    "syn.compact": COMPACT_SYN,
-    "ack": m.GossipDigestAck(SENDER, AS_OF_MS, DIGESTS, DIGESTS, (STATE,), 2),
-    "ack.compact": m.GossipDigestAck(SENDER, AS_OF_MS, COMPACT_SYN.digests, COMPACT_SYN.digests, (), 0, COMPACT_ANSWER),
+    "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, 2**64 - 2),
+    "syn.digests": m.GossipDigestSyn(HEARTBEATS_SENDER, AS_OF_MS, 7, m.Buckets(8, (2, 5)), DIGESTS, COLUMN, "b"),
+    "ack": m.GossipDigestAck(SENDER, AS_OF_MS, (1, 2**64 - 2)),
+    "ack.states": m.GossipDigestAck(HEARTBEATS_SENDER, AS_OF_MS, (), DIGESTS, (STATE,), 2, COLUMN, 1),
     "ack2": m.GossipDigestAck2(SENDER, (STATE,), "b"),
     "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b"),
     "farewell": m.Farewell(SENDER, STATE, "b"),
     "removal": m.Removal(SENDER, replace(STATE, endpoint=B), "b"),
     "receipt": m.Receipt(2),
     "watch": m.WatchRequest(SENDER, 5, 15),
-    "heartbeat": m.Heartbeat(SENDER, 9, 250, 1),
+    "heartbeat": m.Heartbeat(SENDER, 9, 1),
     "echo_request": m.EchoRequest(SENDER, 5),
     "echo_request.range": m.EchoRequest(replace(SENDER, version_min=1, version_max=3), 5),
-    "echo_reply": m.EchoReply(SENDER, 9, 500, 8),
+    "echo_reply": m.EchoReply(SENDER, 9, 8),
     "indirect_echo_request": m.IndirectEchoRequest(SENDER, SILENT_MEMBERS),
     "indirect_echo_ack": m.IndirectEchoAck(SENDER, B, 5, 8),
     "suspicion": m.Suspicion(SENDER, SILENT_MEMBERS),
@@ -85,7 +60,7 @@ MESSAGES: Final[dict[str, m.Message]] = {
     "view_reply": m.ViewReply(SENDER, OPINION, ((B, m.Liveness.DOWN),)),
 }
 REQUEST_BY_REPLY: Final[dict[str, Any]] = {
-    "ack": COMPACT_SYN,
+    "ack": MESSAGES["syn"],
     "receipt": MESSAGES["rumour"],
     "heartbeat": MESSAGES["watch"],
     "echo_reply": MESSAGES["echo_request"],
@@ -106,7 +81,7 @@ def test_recorded_message_is_encoded_and_decoded_as_before(name: str) -> None:
     decoded = (
         codec.DECODERS[kind](data) if kind in codec.DECODERS else codec.decode_reply_to(REQUEST_BY_REPLY[kind], data)
     )
-    assert repr(decoded) == repr(message)  # Compact columns do not define equality.
+    assert decoded == message
 
 
 def test_every_message_type_is_recorded() -> None:
