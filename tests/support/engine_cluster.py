@@ -52,11 +52,12 @@ def create_engine(
     rng: Random,
     now: Now,
     seeds: tuple[str, ...] = (),
+    alone_seconds: float = 0.0,
 ) -> GossipEngine:
     """Return an engine that is already running in ``generation``, with ``values`` published."""
     engine = GossipEngine(config, rng=rng, now=now)
     engine.handle(SeedsChanged(seeds), now)
-    engine.handle(StartRequested(generation, values), now)
+    engine.handle(StartRequested(generation, values, alone_seconds), now)
     return engine
 
 
@@ -107,7 +108,7 @@ class Cluster:
         config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), **self.settings, **settings}
         initial_values: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
         initial_values.update(values or {})
-        seeds = config.pop("seeds")
+        seeds, alone_seconds = config.pop("seeds"), config.pop("alone_seconds", 0.0)
         engine = create_engine(
             EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, interval_ms=1000, **config),
             generation=generation or next_generation(None, self.now.wall),
@@ -115,6 +116,7 @@ class Cluster:
             rng=Random(self.rng.random()),
             now=self.now,
             seeds=seeds,
+            alone_seconds=alone_seconds,
         )
         self.streams = {link: stream for link, stream in self.streams.items() if link[0] != endpoint}
         self.engines[endpoint] = engine

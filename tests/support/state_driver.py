@@ -42,6 +42,7 @@ from gossiper.core.messages import (
     Sender,
     VersionedValue,
 )
+from gossiper.core.quarantine import SavedPeer
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import Now
 from gossiper.errors import CONNECTION_REFUSED
@@ -94,6 +95,10 @@ class StateDriver:
         self.reply(endpoint)
         self.table.drain_events()
         return self.member(endpoint)
+
+    def restore_address(self, endpoint: str = A, host_id: str = "") -> None:
+        """Add an endpoint of an earlier run whose generation was not saved."""
+        self.state.restore_peers([SavedPeer(endpoint, host_id, "", "", 0)], "local")
 
     def reply(self, endpoint: str = A) -> None:
         """Record a probe reply from the current generation of `endpoint`."""

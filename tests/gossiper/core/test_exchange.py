@@ -32,6 +32,7 @@ from gossiper.core.messages import (
     HeartbeatColumn,
     Request,
 )
+from gossiper.core.quarantine import SavedPeer
 from gossiper.core.table import EndpointTable
 from gossiper.core.versions import Now
 from gossiper.limits import INTEGER_MAX
@@ -84,7 +85,7 @@ def change_state(node: StateDriver, action: str, endpoint: str) -> None:
         node.advance(500)
         node.state.remove_expired()
     elif member is None or not member.generation:
-        node.state.restore_peers({endpoint: ""})
+        node.restore_address(endpoint)
     elif action == "heartbeat":
         node.state.apply_heartbeat(member, member.heartbeat + 1, endpoint)
     elif action == "reply":
@@ -301,7 +302,7 @@ def test_hostile_digests_change_nothing_and_get_valid_replies(
     mode: str, digests: tuple[GossipDigest, ...], buckets: Buckets
 ) -> None:
     first, second = create_pair(mode, map(build_delta, PEERS))
-    second.state.restore_peers({B: "b"})
+    second.state.restore_peers([SavedPeer(B, "b", "", "", 0)], "")
     before = {member.endpoint: replace(member.build_state(), heartbeat=0) for member in second.state.table}
     syn = GossipDigestSyn(first.state.sender, 0, 0, buckets, digests)
     ack = GossipDigestAck(first.state.sender, 0, requests=digests)

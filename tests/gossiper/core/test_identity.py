@@ -34,7 +34,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.identity.removal import build_removal
 from gossiper.core.messages import EndpointState, GossipDigestAck2, VersionedValue
-from gossiper.core.quarantine import FOREVER, QUARANTINE_ENTRIES_MAX, Quarantine
+from gossiper.core.quarantine import FOREVER, QUARANTINE_ENTRIES_MAX, Quarantine, SavedPeer
 from gossiper.errors import LifecycleError, NotRunningError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
@@ -295,7 +295,7 @@ def test_generation_persisted_after_shutdown_is_ignored() -> None:
 
 def test_saved_peer_that_never_replies_is_eventually_purged() -> None:
     cluster = Cluster(0)
-    cluster.add(A, known_peers={"10.9.9.9:7000": ""})
+    cluster.add(A, saved_peers=(SavedPeer("10.9.9.9:7000", "", "", "", 0),))
     cluster.run(5)
     assert cluster.get_view(A)["10.9.9.9:7000"][:2] == (0, "down")
     cluster.time += GONE_EXPIRE_SECONDS + 10

@@ -108,7 +108,7 @@ def test_rumour_carries_the_small_states_if_not_all_fit() -> None:
 
 
 def test_newcomer_does_not_lead_while_states_are_deferred() -> None:
-    cluster = Cluster(2, found_members=True)
+    cluster = Cluster(2, alone_seconds=10.0)
     leader = cluster.add("10.0.0.2:7000", values={"role": "cron"})
     for tick in range(1, 30):
         ack = GossipDigestAck(SENDER, 0, states=(make_state(OWNERS[0], tick),), deferred=1)

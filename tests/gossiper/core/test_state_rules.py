@@ -540,7 +540,7 @@ def test_a_changed_or_deleted_host_id_no_longer_resolves(node: StateDriver) -> N
 def test_a_host_id_prefix_must_be_unambiguous(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="ab")
     node.add_member(B, HOST_ID="aBc")
-    node.state.restore_peers({}, [SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))])
+    node.state.restore_peers([SavedPeer(C, "saved", "", "", GENERATION, int(START.wall))], "local")
     assert [node.state.hosts.expand(prefix) for prefix in ("ab", "AbC", "s", "x")] == ["ab", "aBc", "saved", "x"]
     with pytest.raises(ValueError, match="ambiguous"):
         node.state.hosts.expand("a")
@@ -583,7 +583,7 @@ def test_a_stopped_node_does_not_replace_itself(node: StateDriver) -> None:
 @pytest.mark.parametrize(("step", "is_dropped"), [(-1, False), (0, True)])
 @pytest.mark.parametrize("key", ["HOST_ID", "REPLACES"])
 def test_a_saved_peer_is_dropped_when_superseded(node: StateDriver, key: str, step: int, is_dropped: bool) -> None:
-    node.state.restore_peers({}, [SavedPeer(A, "a", "", "", GENERATION, int(START.wall))])
+    node.state.restore_peers([SavedPeer(A, "a", "", "", GENERATION, int(START.wall))], "local")
     value = "a" if key == "HOST_ID" else f"a,{GENERATION + step}"
     node.apply(B, {"STATUS": "NORMAL", key: value}, generation=GENERATION + step)
     assert (A not in node.table, node.state.saved_peers.get(A) is None) == (is_dropped, is_dropped)
@@ -591,34 +591,25 @@ def test_a_saved_peer_is_dropped_when_superseded(node: StateDriver, key: str, st
 
 @pytest.mark.parametrize("values", [{"HOST_ID": "a"}, {"REPLACES": f"a,{GENERATION}"}], ids=["moved", "replaced"])
 def test_a_peer_known_only_by_address_is_dropped_when_superseded(node: StateDriver, values: dict[str, str]) -> None:
-    """The cluster may drop a member between a node's startup and the exchange that would have fetched its state."""
-    node.state.restore_peers({A: "a", C: "c"})
+    node.restore_address(A, "a")
+    node.restore_address(C, "c")
     node.apply(B, {"STATUS": "NORMAL", **values})
     assert (A in node.table, C in node.table) == (False, True)
 
 
 def test_restored_endpoints_are_down_until_they_rejoin() -> None:
     node = StateDriver(networks=Networks(["127.0.0.0/24"]))
-    node.add_member(B, HOST_ID="b")
-    outside, moved = "127.0.1.1:7000", "127.0.0.9:7000"
-    ids = {A: "a", B: "stale", outside: "outside", moved: "b"}
-    node.state.restore_peers({C: ""}, [SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()])
+    outside, former = "127.0.1.1:7000", "127.0.0.9:7000"
+    ids = {A: "a", C: "", LOCAL: "predecessor", outside: "outside", former: "local"}
+    node.state.restore_peers([SavedPeer(*pair, "", "", GENERATION, int(START.wall)) for pair in ids.items()], "local")
     assert [peer.endpoint for peer in node.state.saved_peers.all()] == [A]
-    assert (outside in node.table, node.view(B).host_id, node.view(C).host_id) == (False, "b", None)
+    assert (outside in node.table, node.view(LOCAL).generation, node.view(C).host_id) == (False, GENERATION, None)
     view = node.view(A)
     assert (view.generation, view.liveness, view.confirmed) == (0, Liveness.DOWN, True)
     assert view._versioned == {"HOST_ID": VersionedValue(0, "a")}
     node.apply(A)
     assert node.table.drain_events() == [EndpointJoined(A, node.view())]
     assert node.state.saved_peers.all() == []
-
-
-def test_restoring_skips_known_and_disallowed_addresses() -> None:
-    node, outside = StateDriver(networks=Networks(["127.0.0.0/24"])), "127.0.1.1:7000"
-    node.add_member(A, HOST_ID="a")
-    old = node.view()
-    node.state.restore_peers({A: "stale", outside: "outside"})
-    assert (node.view(), outside in node.table) == (old, False)
 
 
 def test_a_conviction_drops_a_replaced_node_that_was_itself_a_replacement(node: StateDriver) -> None:
@@ -695,7 +686,7 @@ def test_members_and_endpoints_that_are_not_down_are_kept(node: StateDriver) -> 
 @pytest.mark.parametrize(("heartbeat", "seconds"), [(HEARTBEAT, 1000), (HEARTBEAT - 50, 950)])
 def test_a_down_member_is_forgotten_relative_to_its_last_heartbeat(heartbeat: int, seconds: int) -> None:
     node = StateDriver(forget_seconds=1000)
-    node.state.restore_peers({A: ""})
+    node.restore_address()
     node.apply(A, {"STATUS": SHUTDOWN}, heartbeat=heartbeat)
     node.apply(B, {"STATUS": f"LEFT,{START.wall_ms + DAY * 1000}"}, heartbeat=1)
     assert_forgotten_after(node, seconds)
@@ -716,7 +707,8 @@ def test_a_member_with_a_slow_clock_is_forgotten_relative_to_its_conviction(late
 @pytest.mark.parametrize(("forget_seconds", "seconds"), [(1000, 1000), (9 * DAY, 3 * DAY)])
 def test_a_restored_address_expires_without_an_event(forget_seconds: int, seconds: int) -> None:
     node = StateDriver(forget_seconds=forget_seconds)
-    node.state.restore_peers({A: "a"}, [SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)])
+    node.restore_address(A, "a")
+    node.state.restore_peers([SavedPeer(B, "b", "", "", GENERATION, int(START.wall) - 3 * DAY + 10)], "local")
     node.advance(10)
     node.state.remove_expired()
     assert node.state.saved_peers.all() == []
@@ -730,7 +722,7 @@ def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: St
 
 
 def test_a_confirmed_endpoint_with_a_partial_state_is_forgotten(node: StateDriver) -> None:
-    node.state.restore_peers({A: "a"})
+    node.restore_address(A, "a")
     node.apply(A, {"STATUS": "NORMAL"}, from_version=5)
     node.mark_down()
     assert_forgotten_after(node, 30)
@@ -745,7 +737,7 @@ def test_a_down_member_does_not_get_the_timeout_of_a_joining_node() -> None:
 
 def test_a_member_that_never_replied_is_forgotten_by_its_own_clock() -> None:
     node = StateDriver(failure_detection="heartbeats", forget_seconds=1000)
-    node.state.restore_peers({A: ""})
+    node.restore_address()
     node.apply(A, {"STATUS": "NORMAL"}, heartbeat=HEARTBEAT - 50)
     node.mark_down()
     assert_forgotten_after(node, 950)
