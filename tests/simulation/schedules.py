@@ -362,8 +362,6 @@ class Schedule:
 
     def _list_checksum_problems(self, equal_before: dict[str, float], different_before: dict[str, float]) -> list[str]:
         """Check that every member has found equal checksums, and no different ones, since the given counts."""
-        if any(any(self._count_exchanges(kind).values()) for kind in ("compact", "plain")):
-            return []  # This engine exchanges no checksums.
         problems = []
         for endpoint, count in self._count_exchanges("different").items():
             if count > different_before[endpoint]:
