@@ -24,7 +24,8 @@ from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import Effect, Warn
 from gossiper.core.events import EndpointJoined, EndpointView, Event
 from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.messages import AddressedRequest, EchoRequest, Liveness, Request
+from gossiper.core.member import Member
+from gossiper.core.messages import AddressedRequest, EchoRequest, GossipDigestSyn, Liveness, Request
 from gossiper.core.state import ClusterState
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
@@ -38,28 +39,25 @@ EXCHANGE_FAILURE_WARNING_SECONDS: Final = 50.0
 SETTLED_UPTIME_SECONDS: Final = 60
 SETTLED_UPTIME_INTERVALS: Final = 60
 
+_Kind = type[Request] | str | None
+"""What fails: a type of request, the host id of its intended receiver, or None for a SYN with only a checksum."""
+
 
 class Diagnostics:
     """Detects connectivity problems from request outcomes and from periodic checks."""
 
     def __init__(self, state: ClusterState, health: LocalHealth, interval_seconds: float) -> None:
-        self.was_probed = False
-        """Whether a member has probed this node at its advertised address."""
         self._state, self._health = state, health
         self._timeout_seconds = max(UNREACHABLE_SECONDS, UNREACHABLE_INTERVALS * interval_seconds)
         self._unprobed_since = math.inf
         """The start of the current period in which this node has had live peers but received no probe."""
-        self._failing_since: dict[tuple[str, type[Request] | str], float] = {}
-        """The start time of each ongoing failure, or infinity once the failure has been reported.
+        self._failing_since: dict[tuple[str, _Kind], float] = {}
+        """The start time of each ongoing failure, by endpoint and kind, or infinity once it is reported."""
+        self._has_reported_clock = self._has_reported_address = False
 
-        Each key pairs an endpoint with the type of the failing request. If a different node replied at that endpoint,
-        the key holds the expected host id instead of the request type.
-        """
-        self._has_reported_clock = False
-
-    def check(self, *, is_convicted: bool) -> list[Effect]:
+    def check(self, *, is_convicted: bool, was_reached: bool) -> list[Effect]:
         """Return warnings about the local node: overload, a clock that was set back, or an unreachable address."""
-        state, table, now = self._state, self._state.table, self._state.now
+        state, table = self._state, self._state.table
         self._failing_since = {key: since for key, since in self._failing_since.items() if key[0] in table}
         effects: list[Effect] = []
         if self._health.is_overloaded:
@@ -76,7 +74,11 @@ class Diagnostics:
                 f"cannot reach {state.endpoint}, or could not several times recently. Check firewalls and packet loss"
             )
             effects.append(Warn("convicted", text))
-        ahead_seconds = table.local.generation - now.wall
+        return [*effects, *self._check_clock(), *self._check_address(was_reached=was_reached)]
+
+    def _check_clock(self) -> list[Effect]:
+        effects: list[Effect] = []
+        ahead_seconds = self._state.table.local.generation - self._state.now.wall
         if ahead_seconds > GENERATION_AHEAD_SECONDS_MAX and not self._has_reported_clock:
             self._has_reported_clock = True
             text = (
@@ -85,13 +87,17 @@ class Diagnostics:
                 "`gossiper generation reset` on their data directories, and restart them"
             )
             effects.append(Warn("clock_set_back", text))
-        live_count = len(state.peers.live)
-        if self.was_probed or not live_count or table.local.is_gone:
+        return effects
+
+    def _check_address(self, *, was_reached: bool) -> list[Effect]:
+        state, now, live_count = self._state, self._state.now, len(self._state.peers.live)
+        effects: list[Effect] = []
+        if was_reached or self._has_reported_address or not live_count or state.table.local.is_gone:
             self._unprobed_since = math.inf
         elif self._unprobed_since == math.inf:
             self._unprobed_since = now.monotonic
         elif now.monotonic - self._unprobed_since > self._timeout_seconds:
-            self.was_probed = True  # Warn only once.
+            self._has_reported_address = True
             text = (
                 f"no peer has reached this node at its advertised address {state.endpoint}, although it reaches "
                 f"{live_count} peers, so they consider it down. Check `advertise`, published ports and firewalls"
@@ -101,7 +107,7 @@ class Diagnostics:
 
     def record_reply(self, peer: str, request: Request) -> None:
         """Record that ``peer`` replied to a request."""
-        self._failing_since.pop((peer, type(request)), None)
+        self._failing_since.pop((peer, _get_kind(request)), None)
 
     def handle_events(self, events: Iterable[Event]) -> list[Effect]:
         """Return a warning if ``events`` show that two long-running clusters have merged."""
@@ -122,43 +128,61 @@ class Diagnostics:
         member = table.get(peer)
         if member is None or reason == "busy":
             return []
-        kind: type[Request] | str = type(request)
+        kind = _get_kind(request)
         if reason == "wrong_receiver" and isinstance(request, AddressedRequest):
             kind = request.receiver  # A node that restarts without its data soon rejoins under a new host id.
         failing_seconds = now - self._failing_since.setdefault((peer, kind), now)
         if isinstance(kind, str):
-            if failing_seconds <= self._timeout_seconds:
-                return []
-            text = (
-                f"the node at {peer}, the address of a dead member, does not belong to this cluster, so no state is "
-                "exchanged with it. If it should join, start it with a seed of this cluster. If there are two clusters "
-                f"named {self._state.cluster_name!r}, give one of them a different `cluster_name`"
-            )
+            text = self._describe_stranger(peer, failing_seconds)
         elif isinstance(request, EchoRequest):
-            has_contacted_us = now - member.running_at < self._timeout_seconds and member.heartbeat_source == peer
-            if not has_contacted_us or failing_seconds <= self._timeout_seconds:
-                return []
-            text = (
-                f"{peer} contacts this node, but cannot be reached at that address ({reason}). Check its `advertise`, "
-                "published ports and firewalls"
-            )
+            text = self._describe_unreachable(member, reason, failing_seconds)
+        elif self._is_responsive(member):
+            text = _describe_failing_exchanges(peer, reason, failing_seconds)
         else:
-            is_responsive = (
-                member.liveness is Liveness.ALIVE
-                and now - member.replied_at < EXCHANGE_FAILURE_WARNING_SECONDS
-                # Large messages are the first to time out when either process is slow.
-                and not (self._health.score or member.health_score)
-            )
-            if not is_responsive:
-                del self._failing_since[peer, kind]  # The peer is down or slow, so restart the timer when it returns.
-            if not is_responsive or failing_seconds <= EXCHANGE_FAILURE_WARNING_SECONDS:
-                return []
-            text = (
-                f"{peer} replies to probes, but every exchange with it has failed for {failing_seconds:.0f} s "
-                f"({reason}). Large packets may be getting dropped; check the MTU"
-            )
+            del self._failing_since[peer, kind]  # The peer is down or slow, so restart the timer when it returns.
+            return []
+        if not text:
+            return []
         self._failing_since[peer, kind] = math.inf
         return [Warn(f"trouble {peer}", text)]
+
+    def _describe_stranger(self, peer: str, failing_seconds: float) -> str:
+        if failing_seconds <= self._timeout_seconds:
+            return ""
+        return (
+            f"the node at {peer}, the address of a dead member, does not belong to this cluster, so no state is "
+            "exchanged with it. If it should join, start it with a seed of this cluster. If there are two clusters "
+            f"named {self._state.cluster_name!r}, give one of them a different `cluster_name`"
+        )
+
+    def _describe_unreachable(self, member: Member, reason: str, failing_seconds: float) -> str:
+        is_recent = self._state.now.monotonic - member.running_at < self._timeout_seconds
+        if failing_seconds <= self._timeout_seconds or not is_recent or member.heartbeat_source != member.endpoint:
+            return ""
+        return (
+            f"{member.endpoint} contacts this node, but cannot be reached at that address ({reason}). Check its "
+            "`advertise`, published ports and firewalls"
+        )
+
+    def _is_responsive(self, member: Member) -> bool:
+        has_replied = self._state.now.monotonic - member.replied_at < EXCHANGE_FAILURE_WARNING_SECONDS
+        # Large messages are the first to time out when either process is slow.
+        return member.liveness is Liveness.ALIVE and has_replied and not (self._health.score or member.health_score)
+
+
+def _describe_failing_exchanges(peer: str, reason: str, failing_seconds: float) -> str:
+    if failing_seconds <= EXCHANGE_FAILURE_WARNING_SECONDS:
+        return ""
+    return (
+        f"{peer} replies to probes, but every exchange with it has failed for {failing_seconds:.0f} s ({reason}). "
+        "Large packets may be getting dropped; check the MTU"
+    )
+
+
+def _get_kind(request: Request) -> _Kind:
+    # A checksum fits into any packet, so its reply must not hide that the digests which follow it are dropped.
+    is_checksum = isinstance(request, GossipDigestSyn) and not request.buckets.indexes
+    return None if is_checksum else type(request)
 
 
 def _is_settled(view: EndpointView) -> bool:

@@ -204,6 +204,16 @@ class Broadcast:
     user_event: UserEvent
 
 
+Command = (
+    Publish
+    | StatusChangeRequested
+    | HealthChangeRequested
+    | LeaveRequested
+    | RemoveRequested
+    | AssassinateRequested
+    | Broadcast
+)
+"""The events that change what this node publishes, and that it rejects while it has stopped."""
 EngineEvent = (
     RoundDue
     | TimerDue
@@ -215,19 +225,13 @@ EngineEvent = (
     | GenerationPersisted
     | GenerationNotPersisted
     | StartRequested
-    | Publish
-    | StatusChangeRequested
-    | HealthChangeRequested
+    | Command
     | CandidacyRequested
     | HigherTokenReported
     | JobCompleted
-    | LeaveRequested
     | ShutdownRequested
     | EnableRequested
-    | RemoveRequested
-    | AssassinateRequested
     | SeedsChanged
-    | Broadcast
 )
 
 # -- effects -----------------------------------------------------------------------------------------------------------

@@ -104,8 +104,15 @@ class Leadership:
         self._needs_step = True
 
     @property
-    def has_resigned(self) -> bool:
-        """Whether this node has withdrawn its last claim for some role."""
+    def peer_to_confirm(self) -> str | None:
+        """The peer that this node must call now to keep its contact, if ``min_members`` requires any."""
+        return self.contact.peer_to_confirm if self._min_members > 1 else None
+
+    @property
+    def has_undelivered_resignation(self) -> bool:
+        """Whether this node has resigned because no peer replies. No exchange can deliver that, but a push may."""
+        if self._min_members == 1 or not self.contact.is_cut_off:
+            return False
         return any(not candidacy.term and candidacy.claimed_at > -math.inf for candidacy in self._candidacies.values())
 
     # -- input -------------------------------------------------------------------------------------------------------
@@ -197,17 +204,20 @@ class Leadership:
         effects = [] if is_eligible else self._report_missing_members()
         for role, candidacy in self._candidacies.items():
             effects += self._decide(role, candidacy, rivals.get(role), is_eligible=is_eligible)
+        return self._name_leaders(rivals | self._publish_claims()), effects
+
+    def _publish_claims(self) -> dict[str, tuple[int, str]]:
+        """Publish the local terms if they have changed, and return the ``(term, endpoint)`` of each claim."""
+        local = self._state.table.local
         terms = {
             role: candidacy.term
             for role, candidacy in self._candidacies.items()
             if candidacy.term or role in self.job_runs
         }
         value = format_role_numbers(terms)
-        is_final = self._local.stopped or state.table.local.is_stopped
-        if value != local_view.get(ApplicationState.LEADERSHIP) and not is_final:
+        if value != local.get(ApplicationState.LEADERSHIP) and not (self._local.stopped or local.is_stopped):
             self._local.publish_managed({ApplicationState.LEADERSHIP: value})
-        claims = rivals | {role: (term, state.endpoint) for role, term in terms.items() if term}
-        return self._name_leaders(claims), effects
+        return {role: (term, local.endpoint) for role, term in terms.items() if term}
 
     def _is_step_due(self) -> bool:
         is_stopping = self._local.stopped and bool(self.leaders)

@@ -116,6 +116,7 @@ class Lifecycle:
         self.apply(Progress.STARTED)
         is_alone = self.phase is Phase.ALONE
         self._search_until = self._state.now.monotonic + (search_seconds if is_alone else self._wait(ALONE_INTERVALS))
+        self.update()
 
     def resume(self) -> None:
         """Require a new exchange before this node leads, because it has missed the claims made while it was silent."""

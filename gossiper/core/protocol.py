@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Sender
+from gossiper.core.effects import ReplyReceived, SendFailed
+from gossiper.core.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Receipt, Sender
+from gossiper.core.state import ClusterState
 from gossiper.errors import PeerProtocolError
 
 
-def check_compatibility(local: Sender, sender: Sender) -> None:
-    """Check that ``sender`` can be a member of the cluster of the node ``local``.
+def check_peer(state: ClusterState, sender: Sender) -> None:
+    """Check that ``sender`` can be a member of this cluster.
 
     Raises:
-        PeerProtocolError: If it has another cluster name or method of failure detection, or no common version.
+        PeerProtocolError: If it has another cluster name or method of failure detection, no common version, or an
+            address that is not allowed.
     """
+    local = state.sender
     if sender.cluster_name != local.cluster_name:
         raise PeerProtocolError(
             "cluster_mismatch", f"expected cluster name {local.cluster_name!r}, got {sender.cluster_name!r}"
@@ -23,6 +27,18 @@ def check_compatibility(local: Sender, sender: Sender) -> None:
             f"{local.endpoint} uses {local.failure_detection!r}, but {sender.endpoint} uses "
             f"{sender.failure_detection!r}; give all nodes the same setting",
         )
+    if sender.endpoint != local.endpoint and not state.is_allowed(sender.endpoint):
+        raise PeerProtocolError("not_allowed", f"{sender.endpoint} is not in this node's allowed_networks")
+
+
+def find_reply_failure(state: ClusterState, event: ReplyReceived) -> SendFailed | None:
+    """Return the failure that a reply amounts to if its sender cannot be a member, and otherwise None."""
+    try:
+        if not isinstance(event.reply, Receipt):
+            check_peer(state, event.reply.sender)
+    except PeerProtocolError as error:
+        return SendFailed(event.peer, event.request, error.reason, str(error), is_permanent=True)
+    return None
 
 
 def check_protocol_version(sender: Sender) -> int:

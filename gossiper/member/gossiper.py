@@ -528,7 +528,7 @@ class AsyncGossiper(GossiperBase):
             # Only a new connection attempt reports why the endpoint is unreachable.
             await self._runner.transport.disconnect(endpoint)
         try:
-            reply = await self._runner.call(endpoint, request, timeout_seconds)
+            reply = await self._runner.calls.call(endpoint, request, timeout_seconds)
         except TransportError as error:
             if error.reason == "refused" and error.retriable:
                 return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)

@@ -45,7 +45,7 @@ async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds
     async def ask_remaining_peers() -> None:
         for peer in remaining_peers:
             with suppress(TransportError):
-                reply = await runner.call(peer, request, timeout_seconds)
+                reply = await runner.calls.call(peer, request, timeout_seconds)
                 # The address may lead to another node by now, whose view must not be shown as this peer's.
                 if isinstance(reply, ViewReply) and reply.sender.endpoint == peer:
                     replies[peer] = reply

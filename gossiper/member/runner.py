@@ -2,8 +2,7 @@
 
 The engine (``gossiper.core.engine``) makes all decisions. The runner passes it events, such as timers and received
 messages, and executes the resulting effects, such as sending a message or writing a file. Everything runs on one event
-loop under one root task, so the engine needs no lock of its own. Each send runs in its own task with a deadline, so an
-unresponsive peer delays nothing else.
+loop under one root task, so the engine needs no lock of its own.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
@@ -32,18 +31,15 @@ from gossiper.core.effects import (
     GenerationNotPersisted,
     GenerationPersisted,
     HealthChangeRequested,
-    HeartbeatReceived,
     Notify,
     OpenWatch,
     PersistGeneration,
     Publish,
     Published,
-    ReplyReceived,
     RequestReceived,
     RoundDue,
     SeedsChanged,
     Send,
-    SendFailed,
     SendHeartbeat,
     SendReply,
     ShutdownRequested,
@@ -51,17 +47,14 @@ from gossiper.core.effects import (
     TimerDue,
     WakeAt,
     Warn,
-    WatchEnded,
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, EchoRequest, Heartbeat, Liveness, Reply, Request, Sender
+from gossiper.core.messages import PROTOCOL_VERSION, Liveness, Reply, Request, Sender
 from gossiper.core.quarantine import round_seen_time
 from gossiper.core.startup.identity import Inheritance
-from gossiper.core.startup.targets import RETRY_INTERVALS
 from gossiper.core.versions import Now, next_generation
 from gossiper.errors import (
-    UNTRUSTED,
     DeliveryError,
     GossipError,
     JoinError,
@@ -69,10 +62,9 @@ from gossiper.errors import (
     NotRunningError,
     PeerProtocolError,
     PublishError,
-    TransportError,
 )
 from gossiper.explain.recorder import Recorder
-from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
+from gossiper.member.calls import Calls
 from gossiper.member.engine_access import EngineAccess
 from gossiper.member.persistence import (
     MemberFiles,
@@ -114,9 +106,6 @@ Clock = Callable[[], Now]
 PEERS_SAVE_PERIOD_INTERVALS: Final = 2
 #: How often a stopping node checks whether its last messages have been acknowledged.
 DELIVERY_POLL_SECONDS: Final = 0.01
-#: A connection to a peer that is not a neighbor is closed when it has been idle for the longer of these times.
-CONNECTION_IDLE_INTERVALS: Final = 5
-CONNECTION_IDLE_SECONDS: Final = 5.0
 
 
 def system_clock() -> Now:
@@ -164,6 +153,8 @@ class ProtocolRunner:
         self.started_at = Now(0.0, 0.0)
         self.recorder: Recorder
         """The recent history used for explanations. It is set together with ``engine``."""
+        self.calls: Calls
+        """The calls in progress. It is set together with ``engine``."""
         self.running = False
         """True while the engine accepts events: from the end of startup until the shutdown has been announced."""
         self.failure: str | None = None
@@ -183,12 +174,6 @@ class ProtocolRunner:
         self._startup_done = asyncio.Event()
         self._introduction_done = asyncio.Event()
         self._stop_requested = asyncio.Event()
-        self._tasks: asyncio.TaskGroup | None = None
-        self._send_tasks: set[asyncio.Task[None]] = set()
-        self._in_flight: Counter[tuple[str, type[Request]]] = Counter()
-        self._watch_tasks: dict[str, asyncio.Task[None]] = {}
-        self._called_at: dict[str, float] = {}
-        """The monotonic time of the last call to each peer to which a connection may be open."""
         self._losses: list[str] = []
         """Descriptions of what no peer acknowledged when gossip stopped, until a caller has been told."""
         self._last_ticket = 0
@@ -302,7 +287,6 @@ class ProtocolRunner:
             raise
         finally:
             self.running = False
-            self._tasks = None
             self._fail_pending_publishes("the gossiper stopped before the values were published")
             for subscription in tuple(self.subscriptions.values()):
                 subscription.close()
@@ -328,6 +312,9 @@ class ProtocolRunner:
         engine_config = build_engine_config(config, endpoint, identity, decode_saved_peers(saved_states))
         engine = self._engine = GossipEngine(engine_config, rng=self._rng, now=self.clock())
         self.recorder = Recorder(engine)
+        self.calls = Calls(
+            config, engine, self.transport, clock=self.clock, metrics=self.metrics, dispatch=self.dispatch
+        )
         outcome = await self._search(engine)
         if isinstance(outcome, JoinError):
             raise outcome
@@ -336,28 +323,29 @@ class ProtocolRunner:
         restore_departed_members(engine, saved_states)
         self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
-        if engine.is_introduced:
+        if engine.schedule.is_introduced:
             logger.info("alone endpoint=%s: starting a new cluster", endpoint)
         logger.info("started endpoint=%s generation=%d host_id=%s", endpoint, engine.generation, result.host_id)
 
     async def _search(self, engine: GossipEngine) -> Inheritance | JoinError:
-        async with asyncio.TaskGroup() as self._tasks:
+        async with asyncio.TaskGroup() as tasks:
+            self.calls.task_group = tasks
             timers = [
-                self._tasks.create_task(self._run_rounds(), name="gossip rounds"),
-                self._tasks.create_task(supply_seeds(self.seeds, engine.search, self.dispatch, self.clock)),
+                tasks.create_task(self._run_rounds(), name="gossip rounds"),
+                tasks.create_task(supply_seeds(self.seeds, engine.search, self.dispatch, self.clock)),
             ]
             while (outcome := engine.search.outcome) is None:
                 await self._search_done.wait()
             # Do not let an unresponsive peer delay the start.
-            for task in (*timers, *self._send_tasks):
-                task.cancel()
-        self._in_flight.clear()
+            for timer in timers:
+                timer.cancel()
+            self.calls.cancel()
         return outcome
 
     async def _gossip(self) -> None:
         """Gossip until a stop is requested, then announce the shutdown."""
         async with asyncio.TaskGroup() as tasks:
-            self._tasks = tasks
+            self.calls.task_group = tasks
             timers = [
                 tasks.create_task(self._run_rounds(), name="gossip rounds"),
                 tasks.create_task(self.seeds.run(self._is_alone), name="gossip seeds"),
@@ -375,13 +363,12 @@ class ProtocolRunner:
             finally:
                 # Reject requests from now on, because the task group that would run their effects is closing.
                 self.running = False
-            for task in (*self._send_tasks, *self._watch_tasks.values()):
-                task.cancel()
+            self.calls.cancel()
 
     async def _announce_shutdown(self) -> None:
-        earlier_tasks = set(self._send_tasks)
+        earlier_tasks = set(self.calls.sends)
         self.dispatch(ShutdownRequested())
-        announcements = self._send_tasks - earlier_tasks
+        announcements = self.calls.sends - earlier_tasks
         rumours = self.engine.rumours
         with suppress(TimeoutError):
             async with asyncio.timeout(self.config.shutdown_grace_seconds):
@@ -414,16 +401,7 @@ class ProtocolRunner:
             late_seconds = now - due_at
             due_at = due_at + interval_seconds if due_at + interval_seconds > now else now + interval_seconds
             self.dispatch(RoundDue(late_seconds))
-            self._close_idle_connections(now)
-
-    def _close_idle_connections(self, now: float) -> None:
-        idle_seconds = max(CONNECTION_IDLE_SECONDS, CONNECTION_IDLE_INTERVALS * self.config.interval_seconds)
-        for peer in sorted(
-            self._called_at.keys() - self._get_engine().state.overlay.neighbors - self._watch_tasks.keys()
-        ):
-            if now - self._called_at[peer] > idle_seconds:
-                del self._called_at[peer]
-                self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
+            self.calls.close_idle_connections(now)
 
     async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
         """Publish a health change whenever the application stalls or recovers."""
@@ -573,25 +551,16 @@ class ProtocolRunner:
                 self._apply_effect(effect)
         if engine.search.outcome is not None:
             self._search_done.set()
-        if engine.is_introduced and engine.lifecycle.is_reachable:
+        if engine.schedule.is_introduced and engine.lifecycle.is_reachable:
             self._introduction_done.set()
         return reply
 
-    def _apply_effect(self, effect: Effect) -> None:  # noqa: PLR0912 - One case per effect.
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
-            case Send(peer, request):
-                self._send(peer, request)
-            case Disconnect(peer):
-                # Tasks start in order, so this one runs before those of the following sends.
-                self._create_task(self.transport.disconnect(peer), name=f"disconnect from {peer}")
+            case Send() | Disconnect() | OpenWatch() | CloseWatch():
+                self.calls.execute(effect)
             case SendHeartbeat(heartbeat):
                 self.transport.send_heartbeat(heartbeat)
-            case OpenWatch(peer):
-                if (task := self._create_task(self._watch(effect), name=f"watch {peer}")) is not None:
-                    self._watch_tasks[peer] = task
-            case CloseWatch(peer):
-                if (task := self._watch_tasks.pop(peer, None)) is not None:
-                    task.cancel()
             case WakeAt(monotonic):
                 delay_seconds = max(0.0, monotonic - self.clock().monotonic)
                 asyncio.get_running_loop().call_later(delay_seconds, self._on_timer)
@@ -602,7 +571,7 @@ class ProtocolRunner:
                 if future is not None and not future.done():
                     future.set_result(version)
             case PersistGeneration(generation):
-                self._spawn(self._persist_generation(generation), name="persist generation")
+                self.calls.spawn(self._persist_generation(generation), name="persist generation")
             case Stop(reason):
                 self.failure = reason
                 self._stop_requested.set()
@@ -660,100 +629,3 @@ class ProtocolRunner:
             ]
 
         return self.access.read(collect)
-
-    # -- sending -----------------------------------------------------------------------------------------------------
-
-    async def call(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
-        """Send a request whose outcome the engine does not see.
-
-        Returns:
-            The reply of ``peer``.
-
-        Raises:
-            TransportError: The request failed or timed out.
-        """
-        try:
-            return await self.transport.send(peer, request, timeout_seconds)
-        finally:
-            # Otherwise the connection would never be closed as idle.
-            self._called_at[peer] = self.clock().monotonic
-
-    def _send(self, peer: str, request: Request) -> None:
-        request_key = (peer, type(request))
-        # Under load, limit retries to unresponsive peers so that capacity remains for the other peers.
-        per_peer_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self._send_tasks) < SENDS_IN_FLIGHT_MAX // 2 else 1
-        is_busy = self._in_flight[request_key] >= per_peer_max or len(self._send_tasks) >= SENDS_IN_FLIGHT_MAX
-        # The engine limits probes itself, and would take one that was skipped for one that got no reply.
-        if is_busy and not isinstance(request, EchoRequest):
-            # Skipping is safe, because gossip sends the same information again in the next round.
-            self.metrics.increment("gossiper_sends_skipped_total")
-            self.dispatch(SendFailed(peer, request, "busy", "no reply yet"))
-            return
-        self._in_flight[request_key] += 1
-        self._called_at[peer] = self.clock().monotonic
-        self._spawn(self._deliver(peer, request), name=f"send {type(request).__name__} to {peer}")
-
-    def _spawn(self, work: Coroutine[object, object, None], *, name: str) -> None:
-        if (task := self._create_task(work, name=name)) is not None:
-            self._send_tasks.add(task)
-            task.add_done_callback(self._send_tasks.discard)
-
-    def _create_task(self, work: Coroutine[object, object, None], *, name: str) -> asyncio.Task[None] | None:
-        # The task group raises an error while it is shutting down, because the runner was cancelled.
-        with suppress(RuntimeError):
-            if self._tasks is not None:
-                return self._tasks.create_task(work, name=name)
-        work.close()
-        return None
-
-    async def _watch(self, watch: OpenWatch) -> None:
-        peer, reason, task = watch.peer, "", asyncio.current_task()
-
-        def handle_heartbeat(heartbeat: Heartbeat) -> None:
-            if self.running and self._watch_tasks.get(peer) is task:
-                self.dispatch(HeartbeatReceived(peer, heartbeat))
-
-        try:
-            timeout_seconds = watch.timeout_seconds * self.engine.get_deadline_multiplier(peer)
-            await self.transport.watch(peer, watch.request, handle_heartbeat, timeout_seconds)
-        except TransportError as error:
-            reason = error.reason
-        except Exception:
-            self.metrics.increment("gossiper_internal_errors_total")
-            logger.exception("internal_error watch peer=%s", peer)
-            reason = "internal_error"
-        finally:
-            self._called_at[peer] = self.clock().monotonic
-        if self._watch_tasks.get(peer) is task:
-            del self._watch_tasks[peer]
-            self.dispatch(WatchEnded(peer, reason))
-
-    async def _deliver(self, peer: str, request: Request) -> None:
-        event: EngineEvent
-        engine = self._get_engine()
-        is_starting = engine.lifecycle.is_starting
-        try:
-            base_seconds = self.config.exchange_timeout_seconds * engine.schedule.get_deadline_factor(peer)
-            timeout_seconds = base_seconds * engine.get_deadline_multiplier(peer)
-            if is_starting:  # A seed replies slowly when many nodes start together, so wait until the retry.
-                timeout_seconds = max(timeout_seconds, RETRY_INTERVALS * self.config.interval_seconds)
-            sent_at = self.clock().monotonic
-            reply = await self.transport.send(peer, request, timeout_seconds)
-            deadline_fraction = (self.clock().monotonic - sent_at) / base_seconds
-            event = ReplyReceived(peer, request, reply, deadline_fraction)
-        except TransportError as error:
-            # The transport has logged a mismatch, and a search that fails reports its errors itself.
-            if not error.retriable and error.reason != UNTRUSTED and not is_starting:
-                self._warn(f"{peer} {error.reason}", f"{peer} rejected a message: {error}")
-            event = SendFailed(peer, request, error.reason, str(error), is_permanent=not error.retriable)
-        except Exception:
-            # A bug in the transport should affect only this message, not membership.
-            self.metrics.increment("gossiper_internal_errors_total")
-            logger.exception("internal_error send=%s peer=%s", type(request).__name__, peer)
-            event = SendFailed(peer, request, "internal_error", "internal error")
-        finally:
-            request_key = (peer, type(request))
-            self._in_flight[request_key] -= 1
-            if not self._in_flight[request_key]:
-                del self._in_flight[request_key]
-        self.dispatch(event)

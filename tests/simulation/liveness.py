@@ -29,8 +29,8 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointDead, EndpointSuspected, Event
-from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, Liveness, Suspicion
 from gossiper.core.member import Member
+from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, Liveness, Suspicion
 from gossiper.errors import CONNECTION_REFUSED
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.owners import Generation, Owners

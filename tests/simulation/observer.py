@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Final
 from unittest.mock import patch
 
-
 from gossiper.core.application_states import GONE_STATUSES, STOPPED_STATUSES, ApplicationState, parse_status
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -33,8 +32,8 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointForgotten, EndpointReplaced, Event
-from gossiper.core.messages import VersionedValue
 from gossiper.core.member import Member
+from gossiper.core.messages import VersionedValue
 from gossiper.core.versions import Now, tick_of
 from gossiper.errors import CONNECTION_REFUSED, GossipError
 from gossiper.limits import ENDPOINTS_MAX, STATES_PER_ENDPOINT_MAX

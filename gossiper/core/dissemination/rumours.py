@@ -47,6 +47,7 @@ from gossiper.core.messages import (
     take_states,
 )
 from gossiper.core.state import ClusterState
+from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
 
@@ -85,8 +86,6 @@ UNACKNOWLEDGED_EVENTS_MAX: Final = 64
 NEWCOMER_INTERVALS: Final = 5
 #: The maximum number of newcomers. The oldest is dropped first, because the cluster probably knows it by then.
 NEWCOMERS_MAX: Final = 16
-#: The amount by which a timer may fire early because of floating-point rounding.
-TIMER_TOLERANCE_SECONDS: Final = 1e-6
 #: The reasons of a failed send which show that no member of this cluster is running at the address.
 ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, UNTRUSTED, "refused", "wrong_receiver"})
 #: Changes of ``URGENT_KEYS`` are always pushed immediately. Changes of ``QUIET_KEYS`` never start a rumour.

@@ -20,7 +20,6 @@ from typing import Final
 
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import Liveness
-from gossiper.core.overlay import Overlay
 from gossiper.core.state import ClusterState
 
 #: The number of rounds between two exchanges while nothing differs.
@@ -54,12 +53,13 @@ class ExchangeSchedule:
         seeds: The distinct endpoints of the seeds.
         silent_seeds: The local ports that did not reply during startup, and have neither replied nor refused since.
         polled_peer: The member through which this node joined, until this node has caught up with the cluster.
+        is_introduced: Whether a member has received this node's state, and has afterward reported the members that it
+            knows. Of two nodes that join through the same member, one then knows the other, even if it stops at once.
     """
 
     def __init__(
         self,
         state: ClusterState,
-        overlay: Overlay,
         health: LocalHealth,
         rng: Random,
         *,
@@ -69,7 +69,8 @@ class ExchangeSchedule:
         self.seeds: tuple[str, ...] = ()
         self.silent_seeds: dict[str, None] = {}
         self.polled_peer: str | None = None
-        self._state, self._overlay, self._health, self._rng = state, overlay, health, rng
+        self.is_introduced = True
+        self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
         self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
         self._next_peer: str | None = None
         self._poll_count = 0
@@ -81,6 +82,11 @@ class ExchangeSchedule:
         """Replace the seeds."""
         self.seeds = tuple(dict.fromkeys(seeds))
 
+    def start(self, first_peer: str | None, silent_seeds: Iterable[str]) -> None:
+        """Begin with what the search has found: the member that replied first, and the ports that it has skipped."""
+        self.polled_peer, self.is_introduced = first_peer, first_peer is None
+        self.silent_seeds = dict.fromkeys(silent_seeds)
+
     def record_difference(self) -> None:
         """Record that a peer's view differs from the local one, or probably does."""
         self._active_rounds = ACTIVE_ROUNDS
@@ -89,40 +95,53 @@ class ExchangeSchedule:
         """Return the distinct peers with which this round exchanges digests."""
         if self.polled_peer is not None and not self._poll_count:
             return self.poll()
-        state, neighbors = self._state, self._overlay.neighbors
         self._round += 1
         may_hurry = not self._health.is_overloaded and self.polled_peer is None
-        is_active = may_hurry and (self._active_rounds > 0 or not neighbors)
-        self._active_rounds -= is_active and self._active_rounds > 0
-        is_due = is_active or not self._round % self._idle_rounds
-        peers = [self._rng.choice(neighbors)] if is_due and neighbors else []
-        live_count = len(state.peers.live)
-        unreachable_peers = [peer for peer in state.peers.absent if peer.liveness is Liveness.DOWN and not peer.is_gone]
-        contact_probability = CONTACTS_PER_UNREACHABLE * len(unreachable_peers) / (live_count + 1)
-        if contact_probability and (is_due or may_hurry) and self._rng.random() < contact_probability:
-            peers.append(self._rng.choice(unreachable_peers).endpoint)
+        is_due = self._round % self._idle_rounds == 0
+        if may_hurry:
+            is_due |= self._active_rounds > 0 or not self._overlay.neighbors
+            self._active_rounds = max(0, self._active_rounds - 1)
         if is_due:
-            peers += self._choose_seed(peers[:1], live_count, len(unreachable_peers))
-            # A stalled member leads a cluster of its own, and chance would take minutes to find it.
-            if self.silent_seeds:
-                peers.append(self._rng.choice(list(self.silent_seeds)))
+            return self._choose_peers()
+        return self._choose_unreachable(self._list_unreachable()) if may_hurry else []
+
+    def _choose_peers(self) -> list[str]:
+        neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
+        partners = [self._rng.choice(neighbors)] if neighbors else []
+        peers = partners + self._choose_unreachable(unreachable_peers)
+        peers += self._choose_seed(partners, len(self._state.peers.live), len(unreachable_peers))
+        # A stalled member leads a cluster of its own, and chance would take minutes to find it.
+        if self.silent_seeds:
+            peers.append(self._rng.choice(list(self.silent_seeds)))
         return list(dict.fromkeys(peers))
 
-    def _choose_seed(self, peers: list[str], live_count: int, unreachable_count: int) -> list[str]:
+    def _list_unreachable(self) -> list[str]:
+        absent_peers = self._state.peers.absent
+        return [peer.endpoint for peer in absent_peers if peer.liveness is Liveness.DOWN and not peer.is_gone]
+
+    def _choose_unreachable(self, peers: list[str]) -> list[str]:
+        probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)
+        return [self._rng.choice(peers)] if peers and self._rng.random() < probability else []
+
+    def _choose_seed(self, partners: list[str], live_count: int, unreachable_count: int) -> list[str]:
         """Return a seed with probability S / (L + U), or always if no peer is live (CASSANDRA-150).
 
         S, L and U are the numbers of seeds, live peers and unreachable peers.
         """
+        seeds = self._list_seed_candidates()
+        if not seeds or (live_count >= len(seeds) and not set(seeds).isdisjoint(partners)):
+            return []
+        probability = len(seeds) / (live_count + unreachable_count) if live_count else 1.0
+        return [self._rng.choice(seeds)] if self._rng.random() <= probability else []
+
+    def _list_seed_candidates(self) -> list[str]:
         table = self._state.table
         seeds = [seed for seed in self.seeds if seed in table and seed != self._state.endpoint]
         aliases = [seed for seed in self.seeds if seed not in table]
         if aliases and self._rng.random() < SEED_ALIAS_PROBABILITY:
             # Pick only one. Aliases of members known by another address would otherwise be contacted in every round.
             seeds.append(self._rng.choice(aliases))
-        if not seeds or (live_count >= len(seeds) and not set(seeds).isdisjoint(peers)):
-            return []
-        probability = len(seeds) / (live_count + unreachable_count) if live_count else 1.0
-        return [self._rng.choice(seeds)] if self._rng.random() <= probability else []
+        return seeds
 
     # -- catching up -------------------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from types import MappingProxyType
 from typing import Final
 
 from gossiper.core.application_states import (
+    INITIAL_STATUSES,
     KEY_SYNTAX,
     MANAGED_KEYS,
     STOPPED_STATUSES,
@@ -120,7 +121,12 @@ class LocalEndpoint:
 
         Raises:
             PublishError: If a key or value is invalid.
+            LifecycleError: If ``values`` has a status in which a generation cannot start.
         """
+        status = parse_status(values.get(ApplicationState.STATUS))
+        if status not in INITIAL_STATUSES | {self.status}:
+            expected_statuses = ", ".join(sorted(filter(None, INITIAL_STATUSES)))
+            raise LifecycleError(f"cannot start with status {status}: expected no status or one of {expected_statuses}")
         check_values(values, {}, managed=True)
         self._state.start_generation(generation)
         # The generation is a Unix timestamp. Count ticks from that second, so that peers can predict them.
@@ -171,14 +177,15 @@ class LocalEndpoint:
 
     # -- claims about this node --------------------------------------------------------------------------------------
 
-    def record_probe(self, generation: int) -> None:
-        """Record that a peer's probe for ``generation`` reached this node at its advertised endpoint."""
-        if generation == self.generation:
-            self._probed_generation = generation
+    def record_probe(self) -> None:
+        """Record that a peer's probe for the current generation has reached this node at its advertised endpoint."""
+        self._probed_generation = self.generation
 
     def handle_claims(self) -> list[Effect]:
         """Resolve peers' conflicting claims about this node by starting a higher generation or by stopping."""
         state = self._state
+        if not (state.claims or state.needs_new_generation or state.hosts.winner):
+            return []
         claims, state.claims = state.claims, []
         needs_new_generation, state.needs_new_generation = state.needs_new_generation, False
         if self.stopped:
@@ -188,6 +195,9 @@ class LocalEndpoint:
                 f"{state.hosts.winner} has the same host id as this node and a higher generation, so this node must "
                 "stop. If a data directory was copied, give each node its own data directory"
             )
+        return self._refute(claims, needs_new_generation=needs_new_generation)
+
+    def _refute(self, claims: list[EndpointState], *, needs_new_generation: bool) -> list[Effect]:
         effects: list[Effect] = []
         for claim in claims:
             if claim.generation >= self.generation:
@@ -363,16 +373,23 @@ def check_values(values: Mapping[str, str | None], existing: Mapping[str, str | 
     if not values:
         raise PublishError("nothing to publish: expected at least one key")
     for key, value in values.items():
-        if not is_valid_key(key) or len(key.encode()) > KEY_BYTES_MAX:
-            raise PublishError(f"invalid key {key!r}: expected {KEY_SYNTAX}")
-        if key in MANAGED_KEYS and not managed:
-            raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
-        if value is not None and not isinstance(value, str):
-            raise PublishError(f"the value of {key} must be a string, got {type(value).__name__}")
-        # Otherwise the member would be a candidate for a role that nobody can lead or look up.
-        if key == ROLE_KEY and value is not None and not is_valid_role(value):
-            raise PublishError(f"role must be {ROLE_SYNTAX}, got {value!r}")
-    all_values = {key: value for key, value in {**existing, **values}.items() if value is not None}
+        _check_value(key, value, managed=managed)
+    _check_limits({key: value for key, value in {**existing, **values}.items() if value is not None})
+
+
+def _check_value(key: str, value: str | None, *, managed: bool) -> None:
+    if not is_valid_key(key) or len(key.encode()) > KEY_BYTES_MAX:
+        raise PublishError(f"invalid key {key!r}: expected {KEY_SYNTAX}")
+    if key in MANAGED_KEYS and not managed:
+        raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
+    if value is not None and not isinstance(value, str):
+        raise PublishError(f"the value of {key} must be a string, got {type(value).__name__}")
+    # Otherwise the member would be a candidate for a role that nobody can lead or look up.
+    if key == ROLE_KEY and value is not None and not is_valid_role(value):
+        raise PublishError(f"role must be {ROLE_SYNTAX}, got {value!r}")
+
+
+def _check_limits(all_values: Mapping[str, str]) -> None:
     # Managed keys have their own limits, so that a node can always announce that it is draining or leaving.
     managed_values = {key: value for key, value in all_values.items() if key in MANAGED_KEYS}
     application_values = {key: value for key, value in all_values.items() if key not in MANAGED_KEYS}

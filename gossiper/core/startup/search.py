@@ -13,7 +13,18 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from gossiper.core.effects import Disconnect, Effect, Send, SendFailed, SendReply, Warn
+from gossiper.core.effects import (
+    Disconnect,
+    Effect,
+    EngineEvent,
+    ReplyReceived,
+    RequestReceived,
+    SeedsChanged,
+    Send,
+    SendFailed,
+    SendReply,
+    Warn,
+)
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.lifecycle import ALONE_INTERVALS, Lifecycle, Phase, Progress
 from gossiper.core.liveness.peers import RUNNING_INTERVALS
@@ -26,6 +37,7 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     Request,
 )
+from gossiper.core.protocol import check_peer, find_reply_failure
 from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.startup.clocks import PeerClocks
 from gossiper.core.startup.identity import IdentityCheck, Inheritance, JoinRequest
@@ -85,7 +97,7 @@ class Search:
     def _waited_seconds(self) -> float:
         return self._state.now.monotonic - self._started_at
 
-    def set_seeds(self, seeds: tuple[str, ...], errors: tuple[str, ...]) -> None:
+    def _set_seeds(self, seeds: tuple[str, ...], errors: tuple[str, ...]) -> None:
         """Start or continue the search with ``seeds``. ``errors`` describe the sources that could not be read."""
         self.targets.set_seeds(seeds, is_complete=not errors)
         # Seeds that were discovered late get the full time to reply.
@@ -95,7 +107,7 @@ class Search:
 
     def step(self) -> list[Effect]:
         """Set ``outcome`` if it is known, and return the calls that are due and the warnings."""
-        if self.outcome is not None or self._started_at == math.inf:
+        if self.outcome is not None or self._started_at == math.inf or not self._lifecycle.is_starting:
             return []
         try:
             self.outcome = self._decide()
@@ -119,12 +131,30 @@ class Search:
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
-    def handle_request(self, request: Request) -> list[Effect]:
-        """Return the reply to the SYN of a node that is starting too.
+    def handle(self, event: EngineEvent) -> list[Effect]:
+        """Return the effects of an event. Only seeds and the outcomes of calls matter to a node that is starting.
 
         Raises:
-            PeerProtocolError: For any other request. One from a member still proves that it reaches this node.
+            PeerProtocolError: For any request but the SYN of a node that is starting too.
         """
+        match event:
+            case SeedsChanged(seeds, errors):
+                self._set_seeds(seeds, errors)
+            case RequestReceived(request):
+                return self._handle_request(request)
+            case ReplyReceived(peer, GossipDigestSyn() as syn, GossipDigestAck() as ack):
+                failure = find_reply_failure(self._state, event)
+                return self._handle_ack(peer, syn, ack) if failure is None else self._handle_failure(failure)
+            case SendFailed():
+                return self._handle_failure(event)
+        return []
+
+    def _handle_request(self, request: Request) -> list[Effect]:
+        try:
+            check_peer(self._state, request.sender)
+        except PeerProtocolError as error:
+            # This node speaks for no cluster yet, so its rejection must not end the search of the sender.
+            raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
         sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
         is_starting = sender.generation == STARTUP_GENERATION
         self._was_called |= not (is_starting or is_own_address)
@@ -137,7 +167,7 @@ class Search:
             self.targets.record_starting(sender.endpoint, sender.endpoint)
         return [SendReply(GossipDigestAck(self._state.sender, self._state.now.wall_ms))]
 
-    def handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+    def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Process an ACK. ``peer`` is the address that was called, which may differ from the advertised one."""
         state, endpoint = self._state, ack.sender.endpoint
         self.targets.record_reply(peer)
@@ -148,7 +178,7 @@ class Search:
             return []
         if endpoint == state.endpoint:
             detail = f"another starting node also advertises {endpoint}"
-            return self.handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))
+            return self._handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))
         self.clocks.record(endpoint, state.now.wall - ack.as_of_ms / 1000)
         if ack.sender.generation == STARTUP_GENERATION:
             self.targets.record_starting(peer, endpoint)
@@ -188,7 +218,7 @@ class Search:
         self._saved_members[state.endpoint] = member
         return True
 
-    def handle_failure(self, failure: SendFailed) -> list[Effect]:
+    def _handle_failure(self, failure: SendFailed) -> list[Effect]:
         """Record that a SYN has failed."""
         peer, effects = failure.peer, list[Effect]()
         if self._source == peer:
@@ -294,11 +324,13 @@ class Search:
             return True
         if self._waited_seconds >= self._request.timeout_seconds and (is_seed or was_member):
             return True
-        if not self._has_waited_for_absent_peers():
-            return False
+        return self._has_waited_for_absent_peers() and (is_seed or self._may_stand_in_for_seeds())
+
+    def _may_stand_in_for_seeds(self) -> bool:
+        targets = self.targets
         # A seed that is also starting takes precedence. Behind a load balancer, nobody knows that it is a seed.
         has_alias = any(peer != endpoint for peer, endpoint in targets.starting.items())
-        return is_seed or has_alias or (was_member and targets.starting.keys().isdisjoint(targets.seeds))
+        return has_alias or (bool(targets.former_peers) and targets.starting.keys().isdisjoint(targets.seeds))
 
     def _yields_to_this_node(self, peer: str) -> bool:
         """Return True if this seed need not wait for ``peer``.

@@ -1,0 +1,108 @@
+"""Carries out the commands of the application and of operators that change what this node publishes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from gossiper.core.application_states import (
+    JOINED_STATUSES,
+    ApplicationState,
+    Status,
+    format_health,
+    format_left_status,
+)
+from gossiper.core.dissemination.rumours import FANOUT, RumourQueue
+from gossiper.core.dissemination.user_events import UserEvents
+from gossiper.core.effects import (
+    AssassinateRequested,
+    Broadcast,
+    Command,
+    Effect,
+    HealthChangeRequested,
+    LeaveRequested,
+    Publish,
+    RemoveRequested,
+    Send,
+    StatusChangeRequested,
+)
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.identity.removal import build_assassination, build_removal
+from gossiper.core.liveness.detection import FailureDetection
+from gossiper.core.messages import (
+    EndpointState,
+    Farewell,
+    Removal,
+)
+from gossiper.core.state import ClusterState
+from gossiper.errors import LifecycleError, NotRunningError
+
+#: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.
+ANNOUNCE_PEERS_MAX: Final = 16
+
+
+@dataclass(slots=True)
+class Commands:
+    """The commands of a running node. A command that raises an error has changed nothing."""
+
+    _state: ClusterState
+    _local: LocalEndpoint
+    _detection: FailureDetection
+    _rumours: RumourQueue
+    _user_events: UserEvents
+
+    def handle(self, command: Command) -> list[Effect]:
+        """Return the effects of a command.
+
+        Raises:
+            NotRunningError: If this node has stopped.
+            PublishError: If a value is invalid.
+            LifecycleError: If the current status does not allow the command.
+        """
+        if self._local.stopped:
+            raise NotRunningError("this node has announced its shutdown and no longer accepts operations")
+        match command:
+            case Publish():
+                return [*self._local.publish(command)]
+            case StatusChangeRequested(status):
+                return self._change_status(status)
+            case HealthChangeRequested(serving, reason):
+                self._local.publish_managed({ApplicationState.HEALTH: format_health(serving=serving, reason=reason)})
+                return []
+            case LeaveRequested():
+                return self._leave()
+            case RemoveRequested(host_id):
+                return self._remove(build_removal(self._state, host_id))
+            case AssassinateRequested(endpoint, force):
+                return self._remove(build_assassination(self._state, endpoint, force=force))
+            case Broadcast(user_event):
+                return self._user_events.broadcast(user_event)
+
+    def _change_status(self, status: str) -> list[Effect]:
+        if status in {Status.LEFT, Status.SHUTDOWN}:
+            raise LifecycleError(f"cannot set status {status} directly; leave the cluster or stop the node instead")
+        return [*self._local.change_status(status, {})]
+
+    def _leave(self) -> list[Effect]:
+        deletions: dict[str, str | None] = {}
+        # Leaving before NORMAL withdraws REPLACES, so the dead node is not forgotten.
+        if self._local.status not in JOINED_STATUSES and ApplicationState.REPLACES in self._local.values():
+            deletions[ApplicationState.REPLACES] = None
+        return self.announce_end(format_left_status(self._state.now.wall), deletions)
+
+    def _remove(self, removal_state: EndpointState) -> list[Effect]:
+        """Apply a removal and return a message for the removed node. All other nodes receive it as a rumour."""
+        self._state.apply([removal_state], self._state.endpoint)
+        return [Send(removal_state.endpoint, Removal(self._state.sender, removal_state))]
+
+    def announce_end(self, status: str, values: Mapping[str, str | None]) -> list[Effect]:
+        """Publish a final ``status`` together with ``values``, and return the messages that push it to peers."""
+        state = self._state
+        effects: list[Effect] = [*self._local.change_status(status, values)]
+        farewell = Farewell(state.sender, state.table.local.build_state())
+        # The monitors come first, because they would otherwise investigate this node's silence.
+        monitors = self._detection.get_ballot(state.table.local).monitors
+        peers = list(dict.fromkeys((*monitors, *self._rumours.rank_peers())))
+        count = min(len(state.peers.live), ANNOUNCE_PEERS_MAX) or FANOUT
+        return effects + [Send(peer, farewell) for peer in peers[:count]]
