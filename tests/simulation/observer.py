@@ -1,7 +1,7 @@
 """Invariant checks that run after every engine step and compare its view with what each node actually published.
 
-An observer remembers its node's view from before the step, and checks every member that has changed. It does not rely on
-the engine's own bookkeeping. The invariants of failure detection are in ``liveness``.
+An observer remembers its node's view from before the step, and checks every member that has changed. It does not rely
+on the engine's own bookkeeping. The invariants of failure detection are in ``liveness``.
 """
 
 from __future__ import annotations
