@@ -15,9 +15,11 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, UserEvent
 from gossiper.core.endpoints import expand_port_range, parse_endpoint
+from gossiper.core.messages import STARTUP_GENERATION, Reply, Request
+from gossiper.limits import SENDS_IN_FLIGHT_MAX
 from gossiper.member.defaults import choose_port_range
-from gossiper.member.startup import Startup
 from gossiper.testing import MemoryCluster, run
+from gossiper.transport.memory import MemoryTransport
 
 
 def test_ports_of_a_shared_cluster_depend_only_on_the_name_and_are_not_ephemeral(
@@ -96,13 +98,14 @@ def test_workers_that_start_together_form_one_cluster_with_few_calls(
     silent_ports: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []
-    query_peer = Startup._query_peer
+    send = MemoryTransport.send
 
-    async def count(startup: Startup, shadow: Any, peer: str, syn: Any) -> None:
-        calls.append(peer)
-        await query_peer(startup, shadow, peer, syn)
+    async def count(transport: MemoryTransport, peer: str, request: Request, timeout_seconds: float) -> Reply:
+        if request.sender.generation == STARTUP_GENERATION:
+            calls.append(peer)
+        return await send(transport, peer, request, timeout_seconds)
 
-    monkeypatch.setattr(Startup, "_query_peer", count)
+    monkeypatch.setattr(MemoryTransport, "send", count)
 
     async def scenario() -> None:
         async with MemoryCluster(seeds=("127.0.0.1:7000-7063",)) as cluster:
@@ -111,7 +114,7 @@ def test_workers_that_start_together_form_one_cluster_with_few_calls(
                 cluster.network.hang(foreign.endpoint)
             ports = [port for port in range(7000, 7064) if port not in silent_ports][:32]
             nodes = await asyncio.gather(*(cluster.start_node(f"127.0.0.1:{port}") for port in ports))
-            assert sum(not node._runner.engine.config.found_members for node in nodes) == 1
+            assert sum(not node._runner.engine.search.members_that_replied for node in nodes) == 1
             assert len(calls) < 32 * 32
 
     run(scenario())
@@ -126,6 +129,14 @@ async def test_worker_that_starts_while_another_is_stalled_finds_it_when_it_resu
     await asyncio.sleep(20)
     cluster.network.heal_all()
     await cluster.wait_until(lambda: second.is_alive(first.endpoint), 7)
+
+
+@cluster_of(1)
+async def test_search_calls_more_targets_than_a_member_calls_concurrently(cluster: Members) -> None:
+    absent_seeds = [f"127.0.2.{number + 1}:7000" for number in range(SENDS_IN_FLIGHT_MAX)]
+    member = cluster.nodes[0]
+    newcomer = await cluster.start_node("127.0.3.1:7000", seeds=(*absent_seeds, member.endpoint))
+    assert newcomer.member(member.endpoint) is not None
 
 
 def list_endpoints(views: tuple[EndpointView, ...]) -> list[str]:

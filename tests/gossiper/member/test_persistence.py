@@ -305,9 +305,9 @@ def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> 
     assert peers[member].host_id == f"host-{member}"
     restarted_engine = Cluster(1).engines[local]
     restore_departed_members(restarted_engine, saved_states)
-    slot = restarted_engine.state.table.find_slot(leaver)
-    assert slot is not None
-    assert restarted_engine.state.get_view(slot).status == "LEFT"
+    restored_member = restarted_engine.state.table.get(leaver)
+    assert restored_member is not None
+    assert restored_member.status == "LEFT"
 
 
 def test_directory_is_not_released_to_a_successor_during_a_write(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests for saved peers, which are known only from disk: shadow rounds, replacement, removal and expiry."""
+"""Tests for saved peers, which are known only from disk: startup, replacement, removal and expiry."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from typing import Any
 
 import pytest
 from engine_cluster import WALL, Cluster
+from starting_node import StartingNode, fetch_ack
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
 from gossiper.core.effects import AssassinateRequested, RemoveRequested, RequestReceived, RoundDue, SendReply
-from gossiper.core.identity.removal import STALL_INTERVALS
-from gossiper.core.identity.shadow import ShadowConfig, ShadowResult, ShadowRound
+from gossiper.core.liveness.peers import RUNNING_INTERVALS
 from gossiper.core.messages import (
+    ALL_BUCKETS,
     PROTOCOL_VERSION,
-    DigestColumns,
+    GossipDigest,
     GossipDigestAck,
     GossipDigestAck2,
     GossipDigestSyn,
@@ -21,8 +22,8 @@ from gossiper.core.messages import (
     Sender,
 )
 from gossiper.core.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
+from gossiper.core.startup.identity import Inheritance
 from gossiper.errors import JoinError, LifecycleError
-from gossiper.wire import codec
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 HOST_C = f"host-{C}"
@@ -39,79 +40,65 @@ def make_restarted_cluster(*saved: SavedPeer, seconds: int = 0) -> Cluster:
     """Build a cluster of two nodes after a full restart in which a third member did not come back."""
     cluster = Cluster(0)
     for name in (A, B):
-        cluster.add(name, known_peers={A: "", B: ""}, saved_peers=saved or (make_saved_peer(),))
+        cluster.add(name, saved_peers=saved or (make_saved_peer(),))
     cluster.run(5 + seconds)
     assert cluster.get_view(A)[B][1] == "alive"
     return cluster
 
 
-def make_shadow_syn(*digests: tuple[str, int, int, int]) -> GossipDigestSyn:
-    return GossipDigestSyn(
-        Sender("test", PROTOCOL_VERSION, D, 0), round(WALL * 1000), DigestColumns.from_tuples(list(digests))
-    )
+def make_sender(endpoint: str, generation: int = int(WALL)) -> Sender:
+    return Sender("test", PROTOCOL_VERSION, endpoint, generation, failure_detection="heartbeats")
 
 
-def send_syn(cluster: Cluster, syn: GossipDigestSyn, target: str = A) -> GossipDigestAck:
-    """Send ``syn`` to the node ``target`` and return its ACK after a round trip through the codec."""
-    effects = cluster.engines[target].handle(RequestReceived(syn), cluster.now)
-    ack = next(effect.reply for effect in effects if isinstance(effect, SendReply))
-    assert isinstance(ack, GossipDigestAck)
-    decoded = codec.decode_reply_to(syn, codec.encode(ack))
-    assert isinstance(decoded, GossipDigestAck)
-    return decoded
+def make_startup_syn(*digests: GossipDigest) -> GossipDigestSyn:
+    return GossipDigestSyn(make_sender(D, 0), round(WALL * 1000), buckets=ALL_BUCKETS, digests=digests)
+
+
+def send_syn(cluster: Cluster, syn: GossipDigestSyn) -> GossipDigestAck:
+    return fetch_ack(cluster.engines[A], syn, cluster)
 
 
 def get_saved_endpoints(ack: GossipDigestAck) -> list[str]:
     return [state.endpoint for state in ack.states if state.heartbeat == 0]
 
 
-def run_shadow_round(cluster: Cluster, **changes: Any) -> ShadowResult:
-    settings: dict[str, Any] = {"endpoint": D, "host_id": f"host-{D}", "seeds": (A, B), **changes}
-    shadow_round = ShadowRound(ShadowConfig(cluster_name="test", interval_seconds=1.0, **settings), cluster.now)
-    for _ in range(60):
-        for name, syn in shadow_round.poll(cluster.now):
-            shadow_round.handle_ack(name, send_syn(cluster, syn, name), cluster.now)
-        result = shadow_round.decide(cluster.now)
-        if result is not None:
-            return result
-        cluster.run(1)
-    raise AssertionError("the shadow round did not finish within 60 s")
+def search(cluster: Cluster, **changes: Any) -> Inheritance:
+    settings: dict[str, Any] = {"seeds": (B, A), **changes}
+    return StartingNode(cluster, **settings).search()
 
 
-def test_saved_peers_are_sent_only_in_a_shadow_round() -> None:
+def test_saved_peers_are_sent_only_to_a_starting_node() -> None:
     cluster = make_restarted_cluster()
-    assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == [C]
-    assert get_saved_endpoints(send_syn(cluster, make_shadow_syn((C, GENERATION_C, 0, 0)))) == [], (
+    assert get_saved_endpoints(send_syn(cluster, make_startup_syn())) == [C]
+    assert get_saved_endpoints(send_syn(cluster, make_startup_syn(GossipDigest(C, GENERATION_C)))) == [], (
         "a saved peer that the sender already knows should not be sent"
     )
-    running_sender = Sender("test", PROTOCOL_VERSION, D, int(WALL))
-    ack = send_syn(cluster, GossipDigestSyn(running_sender, 0, DigestColumns.empty()))
+    running_sender = make_sender(D)
+    ack = send_syn(cluster, GossipDigestSyn(running_sender, 0, buckets=ALL_BUCKETS))
     assert C not in {state.endpoint for state in ack.states}
-    assert C not in cluster.engines[A].state.table.build_digests().endpoints
+    assert C not in {member.endpoint for member in cluster.engines[A].state.table.list_gossiped(ALL_BUCKETS)}
 
 
 def test_running_node_ignores_a_pushed_saved_peer() -> None:
     cluster = make_restarted_cluster(make_saved_peer("10.9.9.9:7000"))
     node = cluster.engines[A]
     before = len(node.state.table)
-    ack2 = GossipDigestAck2(
-        Sender("test", PROTOCOL_VERSION, B, int(WALL)), (build_saved_state(make_saved_peer(), 1000),)
-    )
+    ack2 = GossipDigestAck2(make_sender(B), (build_saved_state(make_saved_peer(), 1000),))
     effects = node.handle(RequestReceived(ack2), cluster.now)
     assert [effect.reply for effect in effects if isinstance(effect, SendReply)] == [Receipt(0)]
     assert len(node.state.table) == before
 
 
 def test_replacement_at_the_same_address_learns_the_saved_generation() -> None:
-    result = run_shadow_round(make_restarted_cluster(), endpoint=C, host_id="new", replace=HOST_C)
+    result = search(make_restarted_cluster(), endpoint=C, host_id="new", replace=HOST_C)
     assert (result.replaces, result.endpoint_generation) == (f"{HOST_C},{GENERATION_C}", GENERATION_C)
 
 
 def test_saved_peer_reserves_neither_its_address_nor_its_host_id() -> None:
     cluster = make_restarted_cluster()
     start_time = cluster.time
-    assert run_shadow_round(cluster, endpoint=C, host_id="new").endpoint_generation == GENERATION_C
-    assert run_shadow_round(cluster, endpoint=D, host_id=HOST_C).endpoint_generation == 0
+    assert search(cluster, endpoint=C, host_id="new").endpoint_generation == GENERATION_C
+    assert search(cluster, endpoint=D, host_id=HOST_C).endpoint_generation == 0
     assert cluster.time == start_time, "joining must not wait for a saved peer"
 
 
@@ -119,10 +106,10 @@ def test_live_node_cannot_be_replaced_through_a_saved_entry() -> None:
     cluster = make_restarted_cluster(seconds=1)
     cluster.cut_links |= {(A, C), (C, A)}
     cluster.add(C, seeds=(B,), host_id=HOST_C)
-    cluster.dispatch(B, RequestReceived(GossipDigestAck2(Sender("test", PROTOCOL_VERSION, C, int(WALL)), ())))
+    cluster.dispatch(B, RequestReceived(GossipDigestAck2(make_sender(C), ())))
     cluster.run(8)
     with pytest.raises(JoinError, match="heartbeats"):
-        run_shadow_round(cluster, replace=HOST_C)
+        search(cluster, replace=HOST_C)
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -131,7 +118,7 @@ def test_saved_peer_can_be_assassinated(force: bool) -> None:
     if not force:
         with pytest.raises(LifecycleError, match="disk"):
             cluster.dispatch(A, AssassinateRequested(C))
-        cluster.run(STALL_INTERVALS)
+        cluster.run(RUNNING_INTERVALS)
     cluster.dispatch(A, AssassinateRequested(C, force))
     generation, _, values = cluster.get_view(B)[C]
     assert (generation, values["HOST_ID"]) == (GENERATION_C + 1, HOST_C)
@@ -139,7 +126,7 @@ def test_saved_peer_can_be_assassinated(force: bool) -> None:
 
 
 def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -> None:
-    cluster = make_restarted_cluster(seconds=STALL_INTERVALS)
+    cluster = make_restarted_cluster(seconds=RUNNING_INTERVALS)
     cluster.dispatch(A, RemoveRequested(HOST_C))
     cluster.time += GONE_EXPIRE_SECONDS - 3600
     late_node = cluster.add(D, seeds=(A,), saved_peers=(make_saved_peer(),))
@@ -154,10 +141,10 @@ def test_removed_member_is_not_resurrected_by_a_node_that_missed_the_removal() -
 def test_saved_peer_expires_while_the_node_runs() -> None:
     cluster = make_restarted_cluster()
     cluster.time += GONE_EXPIRE_SECONDS - 10
-    assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == [C]
+    assert get_saved_endpoints(send_syn(cluster, make_startup_syn())) == [C]
     cluster.time += 20
     cluster.dispatch(A, RoundDue())
-    assert get_saved_endpoints(send_syn(cluster, make_shadow_syn())) == []
+    assert get_saved_endpoints(send_syn(cluster, make_startup_syn())) == []
 
 
 def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> None:
@@ -174,10 +161,10 @@ def test_many_saved_peers_are_split_across_replies() -> None:
     saved = [make_saved_peer(f"10.1.{n >> 8}.{n & 255}:7000") for n in range(2000)]
     cluster = Cluster(0)
     cluster.add(A, saved_peers=tuple(saved))
-    first = send_syn(cluster, make_shadow_syn())
+    first = send_syn(cluster, make_startup_syn())
     assert first.deferred
     assert len(get_saved_endpoints(first)) + first.deferred == len(saved)
-    result = run_shadow_round(cluster, seeds=(A,), replace=saved[-1].endpoint)
+    result = search(cluster, seeds=(A,), replace=saved[-1].endpoint)
     assert result.replaces == f"host-{saved[-1].endpoint},{GENERATION_C}"
 
 

@@ -84,7 +84,6 @@ def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_i
 # -- readiness --------------------------------------------------------------------------------------------------------
 
 
-@NOT_FIXED
 @cluster_of(0)
 async def test_convicted_member_is_not_ready_until_it_is_readmitted(cluster: Members) -> None:
     *others, convicted = await start_members(cluster, 4)
@@ -100,7 +99,6 @@ async def test_convicted_member_is_not_ready_until_it_is_readmitted(cluster: Mem
     await cluster.wait_until(lambda: not list_not_ready(*cluster.nodes), 20)
 
 
-@NOT_FIXED
 @cluster_of(0)
 async def test_new_member_is_not_ready_until_a_peer_can_reach_it(cluster: Members) -> None:
     members = await start_members(cluster, 3)
@@ -151,7 +149,6 @@ async def test_all_members_are_ready_after_partition_heals(cluster: Members, mod
 # -- startup ----------------------------------------------------------------------------------------------------------
 
 
-@NOT_FIXED
 @cluster_of(0)
 async def test_seed_whose_connections_are_refused_at_first_warns_and_does_not_lead(
     cluster: Members, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -192,7 +189,6 @@ async def test_seed_whose_connections_are_refused_at_first_warns_and_does_not_le
         await newcomer.abort()
 
 
-@NOT_FIXED
 @pytest.mark.parametrize(("mode", "other_mode"), [("monitors", "heartbeats"), ("heartbeats", "monitors")])
 @pytest.mark.parametrize("is_seed", [False, True])
 @cluster_of(0)
@@ -206,7 +202,6 @@ async def test_node_with_other_failure_detection_cannot_join(
     await cluster.assert_view_stays(NEWCOMER, "missing", seconds=5)
 
 
-@NOT_FIXED
 @pytest.mark.parametrize("settings", [{}, {"data_dir": None, "host_id": None}], ids=["data_dir", "no data_dir"])
 @cluster_of(0)
 async def test_script_that_runs_repeatedly_within_a_second_does_not_warn_about_the_clock(

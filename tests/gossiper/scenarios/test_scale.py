@@ -306,18 +306,3 @@ async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartb
     with pytest.raises(LifecycleError, match="alive"):
         seed.assassinate(target.endpoint)
     await kill_all(cluster)
-
-
-@cluster_of(0)
-async def test_members_with_both_kinds_of_failure_detection_share_a_cluster(cluster: Members) -> None:
-    members = [
-        await cluster.start_node(failure_detection=mode) for mode in ("monitors", "heartbeats", "heartbeats") * 3
-    ]
-    await cluster.converged()
-    await cluster.assert_stays_converged(40)
-    for member in members[3:5]:
-        await cluster.kill(member)
-        cluster.network.kill(member.endpoint, host=True)
-        await cluster.wait_for_view(member, "down", by=[members[0], members[6]], within_seconds=8)
-    await cluster.converged()
-    assert list_convicted(cluster, list(cluster.nodes)) == set()
