@@ -22,7 +22,7 @@ from gossiper.core.effects import (
     WatchEnded,
 )
 from gossiper.core.engine import GossipEngine
-from gossiper.core.messages import EchoRequest, Heartbeat, Reply, Request
+from gossiper.core.messages import STARTUP_GENERATION, EchoRequest, Heartbeat, Reply, Request
 from gossiper.core.startup.targets import RETRY_INTERVALS
 from gossiper.core.versions import Now
 from gossiper.errors import (
@@ -112,7 +112,8 @@ class Calls:
         per_peer_max = SENDS_IN_FLIGHT_PER_PEER_MAX if len(self.sends) < SENDS_IN_FLIGHT_MAX // 2 else 1
         is_busy = self._in_flight[request_key] >= per_peer_max or len(self.sends) >= SENDS_IN_FLIGHT_MAX
         # The engine limits probes itself, and would take one that was skipped for one that got no reply.
-        if is_busy and not isinstance(request, EchoRequest):
+        # It limits its search too, which would otherwise skip the same last targets in every attempt.
+        if is_busy and not isinstance(request, EchoRequest) and request.sender.generation != STARTUP_GENERATION:
             # Skipping is safe, because gossip sends the same information again in the next round.
             self._metrics.increment("gossiper_sends_skipped_total")
             self._dispatch(SendFailed(peer, request, "busy", "no reply yet"))

@@ -196,7 +196,8 @@ class IdentityCheck:
         live_count = sum((m.is_alive or m.heartbeat_at > m.known_since) and self._may_be_running(m) for m in members)
         if 2 * live_count > len(members):
             return True
-        if self._state.now.monotonic - min(member.known_since for member in members) < self._observation_seconds:
+        first_report_at = min(member.known_since for member in self._all_members)
+        if self._state.now.monotonic - first_report_at < self._observation_seconds:
             return False
         raise JoinError(
             f"cannot replace {self._request.replace}: only {live_count} of {len(members)} members are alive as seen "

@@ -170,12 +170,12 @@ class Search:
     def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Process an ACK. ``peer`` is the address that was called, which may differ from the advertised one."""
         state, endpoint = self._state, ack.sender.endpoint
-        self.targets.record_reply(peer)
         if self._source == peer:
             self._source = None
         if syn.as_of_ms in self._looped_syns_ms:
             self.targets.record_self_contact(peer)
             return []
+        self.targets.record_reply(peer)
         if endpoint == state.endpoint:
             detail = f"another starting node also advertises {endpoint}"
             return self._handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))

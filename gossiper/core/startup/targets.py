@@ -24,8 +24,8 @@ RETRY_INTERVALS: Final = 5
 SEEDS_WITHOUT_SCAN_MAX: Final = 8
 #: The maximum number of ports that are scanned at a time, not counting those that take longer than an interval.
 SCANS_IN_FLIGHT_MAX: Final = 2
-#: The maximum number of calls to a seed that routes back to this node. Each retry is immediate and uses a new
-#: connection, because the seed may be a service name or a load balancer with other nodes behind it.
+#: The maximum number of consecutive calls to a seed that route back to this node. Each retry is immediate and uses a
+#: new connection, because the seed may be a service name or a load balancer with other nodes behind it.
 SELF_CONTACTS_MAX: Final = 8
 
 
@@ -142,8 +142,13 @@ class Targets:
     # -- outcomes ----------------------------------------------------------------------------------------------------
 
     def record_reply(self, peer: str) -> None:
-        """Record that a call has ended with a reply."""
+        """Record that another node has replied to a call."""
+        self._end_call(peer)
+
+    def _end_call(self, peer: str) -> None:
         self._scans_in_flight.pop(peer, None)
+        # Otherwise nodes that wait for each other behind one load balancer would all give it up, and start clusters.
+        self._self_contacts.pop(peer, None)
 
     def record_starting(self, peer: str, endpoint: str) -> None:
         """Record that the node at ``peer``, which advertises ``endpoint``, is starting too."""
@@ -151,6 +156,7 @@ class Targets:
 
     def record_self_contact(self, peer: str) -> None:
         """Record that a call to ``peer`` has reached this node, and try again or give that address up."""
+        self._scans_in_flight.pop(peer, None)
         self.is_seed |= peer in self.seeds
         self._self_contacts[peer] += 1
         if self._self_contacts[peer] < SELF_CONTACTS_MAX:
@@ -162,7 +168,7 @@ class Targets:
     def record_failure(self, failure: SendFailed) -> bool:
         """Record a failed call. Return True if the node starts without that target from now on."""
         peer = failure.peer
-        self._scans_in_flight.pop(peer, None)
+        self._end_call(peer)
         self.starting.pop(peer, None)
         # No network lies between the two, so a port that does not reply in this protocol belongs to another program, or
         # to a member that is stalled. The start waits for neither, and the rounds keep calling them.
