@@ -52,7 +52,7 @@ class Progress(Enum):
     SEARCH_OVER = "no peer is alive, and the search time is over"
     ADMITTED = "a peer has reached this node, and the known states have arrived"
     UNREACHABLE = "the live peers have convicted this node, or never reached it"
-    REACHABLE = "neither is true any longer"
+    REACHABLE = "a peer reaches or readmits this node, or no peer is alive"
     RESUMED = "gossip is enabled again"
 
 
