@@ -40,7 +40,7 @@ _SETTING_CHOICES: Final = {
 #: The inclusive minimum and maximum of each numeric setting.
 _SETTING_RANGES: Final = {
     "interval_seconds": (INTERVAL_MS_MIN / 1000, INTERVAL_MS_MAX / 1000),
-    "shadow_timeout_seconds": (0.001, _DAY_SECONDS),
+    "join_timeout_seconds": (0.001, _DAY_SECONDS),
     "rpc_timeout_seconds": (0.001, _DAY_SECONDS),
     "shutdown_grace_seconds": (0.001, _DAY_SECONDS),
     "acceptable_pause_seconds": (0, 3600),
@@ -74,8 +74,9 @@ class GossipConfig(SecuritySettings):
         seeds: The endpoints to contact first, each as ``host:port``, ``host:7000-7019``, ``file:/path``,
             ``dns:name:port`` or ``srv:name``. A node starts a new cluster if it has no seeds, or if it is a seed and
             finds no member at the other seeds. Default: none.
-        shadow_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
+        join_timeout_seconds: How long startup searches for the cluster before it fails or, on a seed, starts a new
             cluster. A peer that refuses the connection does not delay startup, but one that does not reply does.
+            A node that finds no member at seeds on other hosts does not lead before this time has passed.
             Default: 30 gossip intervals, but at least 10 seconds.
         initial_status: The status after startup: "NORMAL", or "BOOT" until the application calls
             ``set_status("NORMAL")``. Default: "NORMAL".
@@ -132,7 +133,7 @@ class GossipConfig(SecuritySettings):
         ...     metadata={"role": "web"},
         ...     interval_seconds=0.5,
         ... )
-        >>> config.join_timeout_seconds
+        >>> config.search_timeout_seconds
         15.0
     """
 
@@ -148,7 +149,7 @@ class GossipConfig(SecuritySettings):
 
     # Joining
     seeds: tuple[str, ...] = ()
-    shadow_timeout_seconds: float | None = None
+    join_timeout_seconds: float | None = None
     initial_status: str = "NORMAL"
     replace: str | None = None
     replace_needs_majority: bool = False
@@ -291,9 +292,9 @@ class GossipConfig(SecuritySettings):
         return self.rpc_timeout_seconds or max(2.0, self.interval_seconds)
 
     @property
-    def join_timeout_seconds(self) -> float:
-        """The effective timeout of the shadow round: ``shadow_timeout_seconds`` or its default."""
-        return self.shadow_timeout_seconds or max(10.0, 30 * self.interval_seconds)
+    def search_timeout_seconds(self) -> float:
+        """The effective timeout of the search for the cluster: ``join_timeout_seconds`` or its default."""
+        return self.join_timeout_seconds or max(10.0, 30 * self.interval_seconds)
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:

@@ -91,7 +91,7 @@ def build_engine_config(
             replace=config.replace,
             replace_needs_majority=config.replace_needs_majority,
             rejoin=config.rejoin,
-            timeout_seconds=config.join_timeout_seconds,
+            timeout_seconds=config.search_timeout_seconds,
         ),
         saved_peers=saved_peers,
         forget_seconds=config.forget_seconds or math.inf,

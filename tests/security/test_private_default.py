@@ -101,7 +101,7 @@ os.setgroups([]), os.setgid(uid), os.setuid(uid)
 
 def can_join(**settings):
     try:
-        with Gossiper(name, listen="127.0.0.1:0", shadow_timeout_seconds=2, **settings):
+        with Gossiper(name, listen="127.0.0.1:0", join_timeout_seconds=2, **settings):
             return True
     except JoinError:
         return False

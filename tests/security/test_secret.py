@@ -61,7 +61,7 @@ async def start() -> AsyncIterator[Start]:
     async with AsyncExitStack() as stack:
 
         async def start_member(*seeds: str, **settings: Any) -> AsyncGossiper:
-            settings = {"listen": "127.0.0.1:0", "interval_seconds": 0.05, "shadow_timeout_seconds": 3600, **settings}
+            settings = {"listen": "127.0.0.1:0", "interval_seconds": 0.05, "join_timeout_seconds": 3600, **settings}
             async with asyncio.timeout(WAIT_SECONDS):
                 return await stack.enter_async_context(AsyncGossiper("shop", seeds=seeds, **settings))
 

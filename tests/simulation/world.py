@@ -104,7 +104,7 @@ class World:
         }
         detection = self.swarm.detection
         gossip = {
-            "shadow_timeout_seconds": 10.0,
+            "join_timeout_seconds": 10.0,
             "failure_detection": detection,
         }
         if self.options.store:

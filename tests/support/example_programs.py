@@ -66,7 +66,7 @@ class Programs:
         self.environment = {
             "GOSSIPER_LISTEN": ports,
             "GOSSIPER_SEEDS": ports,
-            "GOSSIPER_SHADOW_TIMEOUT_SECONDS": "3600",  # Startup must not wait for the unused seed ports.
+            "GOSSIPER_JOIN_TIMEOUT_SECONDS": "3600",  # Startup must not wait for the unused seed ports.
             "GOSSIPER_INTERVAL_SECONDS": "0.1",
             "HOME": str(directory),  # gunicorn creates a socket in the home directory.
         }

@@ -106,7 +106,7 @@ def create_member(port: int, **settings: Any) -> AsyncGossiper:
         "interval_seconds": 0.3,
         "acceptable_pause_seconds": 1.5,
         "rpc_timeout_seconds": 5.0,
-        "shadow_timeout_seconds": DEADLINE_SECONDS,
+        "join_timeout_seconds": DEADLINE_SECONDS,
     }
     return AsyncGossiper(GossipConfig(cluster_name="test", listen=f"127.0.0.1:{port}", **{**defaults, **settings}))
 

@@ -86,7 +86,7 @@ class SimulatedNodes:
             "seeds": ("10.0.0.1:7000", "10.0.0.2:7000"),
             "replication_factor": 3,
             "interval_seconds": 1.0,
-            "gossip": {"shadow_timeout_seconds": 10.0},
+            "gossip": {"join_timeout_seconds": 10.0},
             "repair_period_seconds": 0.0,
         }
         self.machines[number] = StoreMachine(

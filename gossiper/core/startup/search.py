@@ -282,7 +282,7 @@ class Search:
         if is_receiving and self._waited_seconds >= CATCH_UP_TIMEOUT_FACTOR * timeout_seconds:
             raise JoinError(
                 f"the members' states have not all arrived in {self._waited_seconds:.0f} s, because the link is too "
-                "slow for them; publish less metadata, or raise `shadow_timeout_seconds`"
+                "slow for them; publish less metadata, or raise `join_timeout_seconds`"
             )
         return is_receiving
 

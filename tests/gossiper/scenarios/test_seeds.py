@@ -58,7 +58,7 @@ async def test_members_that_all_move_reconnect_through_seed_file(cluster: Member
     source = tmp_path / "seeds"
     write_later(source, C, 5)
     settings = {"seeds": (f"file:{source}",)}
-    async with asyncio.timeout(5 + members[0].config.join_timeout_seconds):
+    async with asyncio.timeout(5 + members[0].config.search_timeout_seconds):
         await asyncio.gather(
             *(cluster.restart(member, listen=new, **settings) for member, new in zip(members, (C, D), strict=True))
         )
@@ -111,7 +111,7 @@ async def test_node_does_not_start_new_cluster_while_seed_file_is_unreadable(
     source = tmp_path / "seeds"
     write_later(source, A, back_after_seconds)
     start_time = asyncio.get_running_loop().time()
-    await cluster.start_node(B, seeds=(B, f"file:{source}"), host_id=None, data_dir=None, shadow_timeout_seconds=20.0)
+    await cluster.start_node(B, seeds=(B, f"file:{source}"), host_id=None, data_dir=None, join_timeout_seconds=20.0)
     assert asyncio.get_running_loop().time() - start_time >= back_after_seconds
     await cluster.converged()
 
@@ -126,7 +126,7 @@ async def test_missing_seed_file_is_reported_after_timeout(
 ) -> None:
     start_time = asyncio.get_running_loop().time()
     with pytest.raises(JoinError, match=error_pattern):
-        await cluster.start_node(A, seeds=(*seeds, f"file:{tmp_path / 'seeds'}"), shadow_timeout_seconds=20.0)
+        await cluster.start_node(A, seeds=(*seeds, f"file:{tmp_path / 'seeds'}"), join_timeout_seconds=20.0)
     assert 20 <= asyncio.get_running_loop().time() - start_time < 22
 
 

@@ -87,7 +87,7 @@ def test_explicit_seeds_are_kept_across_a_restart(cluster: Driver) -> None:
     cluster.converged()
     cluster.stop(first)
     cluster.stop(second)
-    assert cluster.restart(second, shadow_timeout_seconds=2.0).config.seeds == (first.endpoint,)
+    assert cluster.restart(second, join_timeout_seconds=2.0).config.seeds == (first.endpoint,)
 
 
 def test_nodes_that_start_together_after_the_first_form_one_cluster() -> None:

@@ -79,7 +79,7 @@ class ShardedWorld(World):
         settings = {
             "cluster_name": "simulation",
             "interval_seconds": 2.0,
-            "shadow_timeout_seconds": 6.0,
+            "join_timeout_seconds": 6.0,
             "forget_seconds": self._forget_seconds,
             "quiet_keys": (*self._quiet_keys, JOINING_KEY),
             "rack": f"rack{rng.randrange(self._rack_count)}",
