@@ -131,10 +131,10 @@ async def test_worker_that_starts_while_another_is_stalled_finds_it_when_it_resu
     await cluster.wait_until(lambda: second.is_alive(first.endpoint), 7)
 
 
-@cluster_of(1)
+@cluster_of(0)
 async def test_search_calls_more_targets_than_a_member_calls_concurrently(cluster: Members) -> None:
     absent_seeds = [f"127.0.2.{number + 1}:7000" for number in range(SENDS_IN_FLIGHT_MAX)]
-    member = cluster.nodes[0]
+    member = await cluster.start_node("127.0.4.1:7000", seeds=())
     newcomer = await cluster.start_node("127.0.3.1:7000", seeds=(*absent_seeds, member.endpoint))
     assert newcomer.member(member.endpoint) is not None
 
