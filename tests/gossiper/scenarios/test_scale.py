@@ -10,6 +10,7 @@ import pytest
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
+from gossiper.core.liveness.monitors import Monitors
 from gossiper.testing import Crossing, Fault, FaultKind
 
 pytestmark = pytest.mark.slow
@@ -29,7 +30,7 @@ async def start_together(cluster: Members, size: int, **config: object) -> list[
         return await cluster.start_node(**config)
 
     members = [await start(0), *await asyncio.gather(*map(start, range(1, size)))]
-    await cluster.wait_until(lambda: all(len(node._runner.engine.state.live_slots()) == size - 1 for node in members))
+    await cluster.wait_until(lambda: all(len(node._runner.engine.state.peers.live) == size - 1 for node in members))
     return members
 
 
@@ -106,7 +107,9 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
     newcomer = await cluster.start_node()
     await asyncio.sleep(0.2)
     assert newcomer._runner.engine.schedule.polled_peer is not None
-    assert len(newcomer._runner.engine.monitors.watches.targets) == 1
+    detection = newcomer._runner.engine.detection
+    assert isinstance(detection, Monitors)
+    assert detection._timeouts.watch is not None
     await kill_all(cluster)
 
 
@@ -245,7 +248,7 @@ async def test_broadcast_reaches_a_member_whose_predecessors_have_all_failed(clu
     members = await start_together(cluster, 30)
     await asyncio.sleep(5)
     receiver = members[-1]
-    predecessors = [node for node in members if receiver.endpoint in node._runner.engine.overlay.neighbors]
+    predecessors = [node for node in members if receiver.endpoint in node._runner.engine.state.overlay.neighbors]
     sender = next(node for node in members if node not in predecessors)
     for member in predecessors:
         await cluster.kill(member)
@@ -291,7 +294,9 @@ async def test_live_member_is_neither_replaced_nor_assassinated_while_its_heartb
 ) -> None:
     seed, *members = await start_together(cluster, 10)
     await asyncio.sleep(10)
-    target = next(node for node in members if seed._runner.engine.monitors.watches.find_target(node.endpoint) is None)
+    successor = seed._runner.engine.state.overlay.find_successor()
+    assert successor is not None
+    target = next(node for node in members if node.endpoint != successor.endpoint)
     endpoints = {node.endpoint for node in cluster.nodes}
     # Only streams and probes pass between the members, so the seed receives no new heartbeat of the target.
     cluster.network.faults = lambda message: (
