@@ -19,7 +19,6 @@ from gossiper.transport.memory import MemoryTransport
 
 NEWCOMER = "127.0.0.9:7000"
 ROLE = "worker"
-NOT_FIXED = pytest.mark.xfail(strict=False, reason="the engine does not handle this fault yet")
 MODES = pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
 
 
