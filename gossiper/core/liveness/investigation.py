@@ -36,6 +36,8 @@ class Investigation:
     ask_at: float = -math.inf
     relays: dict[str, bool] = field(default_factory=dict)
     """The peers that this node has asked to probe, and whether each has acknowledged that."""
+    scouts: frozenset[str] = frozenset()
+    """The peers that this node has asked in a search for a bridge. They do not vote."""
     votes: dict[str, float] = field(default_factory=dict)
     """The time of each relay's last vote."""
     requesters: dict[str, float] = field(default_factory=dict)

@@ -6,7 +6,8 @@ These invariants hold:
 2. A node votes only after it has itself probed without a reply, also over a new connection, while it was not paused.
 3. A node convicts only with its own vote and those of enough others. Its own confirms an earlier conviction.
 4. A node that cannot reach a member asks every relay that has recently succeeded, even if it only probes for others.
-   One member that reaches both sides of a partition thus becomes known on both, and keeps all members up.
+   If several members are silent, it searches for such a relay. One member that reaches both sides of a partition thus
+   becomes known on both, and keeps all members up.
 5. The work is bounded, and every delay grows with the health scores of this node and of the silent member.
 """
 
@@ -108,7 +109,7 @@ class Investigator:
             if member in self._investigations:  # A conviction can drop another member that has the same host id.
                 self._decide(member, self._investigations[member])
         self._probe_neighbors()
-        return [*votes, *self._send_probes(), *self.relays.send(self._describe)]
+        return [*votes, *self._send_probes(), *self.relays.send(self._describe), *self._search_bridge()]
 
     # -- voting ------------------------------------------------------------------------------------------------------
 
@@ -203,6 +204,14 @@ class Investigator:
                 is_doubtful=member.state is LivenessState.SUSPECT or member.conviction_count > 0,
             )
             self.relays.ask(member, [*choose_voters(evidence), *helpers])
+
+    def _search_bridge(self) -> list[Effect]:
+        """Ask all peers about one member if several are silent, which may be a partition that one peer bridges."""
+        # That peer is rarely among the monitors and neighbors, and the votes would be in before it became known.
+        members = [member for member in self._state.overlay.silent if not self._investigations[member].is_refused]
+        if len(members) <= 1 or self._timeouts.health.is_overloaded:
+            return []
+        return self.relays.search_bridge(members[0], self._describe(members[0]))
 
     # -- probing -----------------------------------------------------------------------------------------------------
 

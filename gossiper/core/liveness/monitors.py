@@ -276,12 +276,6 @@ class Monitors(FailureDetection):
         member = self._state.table.get(endpoint, generation)
         return member if member is not None and member.is_alive and endpoint != self._state.endpoint else None
 
-    def _find_asked_member(self, endpoint: str, generation: int, relay: str) -> Member | None:
-        """Return the member if this node has asked ``relay`` to probe it in the current investigation."""
-        member = self._state.table.get(endpoint, generation)
-        investigation = None if member is None else self._investigations.get(member)
-        return member if investigation is not None and relay in investigation.relays else None
-
     def _handle_indirect_probe(self, request: IndirectEchoRequest) -> None:
         now, peer = self._state.now.monotonic, request.sender.endpoint
         for target in request.targets:
@@ -296,8 +290,11 @@ class Monitors(FailureDetection):
 
     def _handle_indirect_ack(self, ack: IndirectEchoAck) -> list[Effect]:
         """End an investigation, because a relay has reached the member. Only this node's link to it is broken."""
-        member = self._find_asked_member(ack.endpoint, ack.generation, ack.sender.endpoint)
-        if member is None:
+        member = self._state.table.get(ack.endpoint, ack.generation)
+        if member is None or member not in self._investigations:
+            return []
+        investigation = self._investigations[member]
+        if ack.sender.endpoint not in investigation.relays and ack.sender.endpoint not in investigation.scouts:
             return []
         self._state.apply_heartbeat(member, ack.heartbeat, ack.sender.endpoint)
         self._investigator.relays.record_success(member, ack.sender.endpoint)
@@ -307,9 +304,10 @@ class Monitors(FailureDetection):
 
     def _handle_suspicion(self, suspicion: Suspicion) -> None:
         for suspect in suspicion.suspects:
-            member = self._find_asked_member(suspect.endpoint, suspect.generation, suspicion.sender.endpoint)
-            if member is not None:
-                self._investigations[member].votes[suspicion.sender.endpoint] = self._state.now.monotonic
+            member = self._state.table.get(suspect.endpoint, suspect.generation)
+            investigation = None if member is None else self._investigations.get(member)
+            if investigation is not None and suspicion.sender.endpoint in investigation.relays:
+                investigation.votes[suspicion.sender.endpoint] = self._state.now.monotonic
         self._wake_investigator()
 
     def _handle_conviction(self, conviction: Conviction) -> None:

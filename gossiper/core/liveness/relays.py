@@ -15,6 +15,9 @@ from gossiper.limits import SUSPICIONS_PER_MESSAGE_MAX
 REQUESTS_IN_FLIGHT_MAX: Final = 32
 #: The number of the latest successful relays that are asked about every silent member.
 BRIDGES_MAX: Final = 4
+#: The most peers that a search for a bridge calls. A larger cluster does not search, because all of its members would
+#: call each other after a mass failure.
+SCOUTS_MAX: Final = 64
 
 
 class Relays:
@@ -34,6 +37,7 @@ class Relays:
         """The members that each peer has yet to be asked to probe."""
         self._successes: dict[Member, tuple[float, str]] = {}
         """The time at which a relay last reached each member for this node, and that relay, oldest first."""
+        self._searched_at = NEVER
 
     def ask(self, member: Member, peers: Iterable[str]) -> None:
         """Queue requests to probe a member that is under investigation, for those of ``peers`` that reply."""
@@ -52,6 +56,16 @@ class Relays:
                 self._asked_peers.add(peer)
                 effects.append(Send(peer, IndirectEchoRequest(self._state.sender, tuple(map(describe, members)))))
         return effects
+
+    def search_bridge(self, member: Member, target: SilentMember) -> list[Effect]:
+        """Return requests that ask all peers to probe a member, unless this node has done that recently."""
+        state, now = self._state, self._state.now.monotonic
+        if now - self._searched_at < self._memory_seconds or len(state.peers.live) > SCOUTS_MAX:
+            return []
+        self._searched_at = now
+        scouts = [peer.endpoint for peer in state.peers.live if peer not in state.overlay.silent]
+        state.peers.investigations[member].scouts = frozenset(scouts)
+        return [Send(peer, IndirectEchoRequest(state.sender, (target,))) for peer in scouts]
 
     def _may_send(self, peer: str) -> bool:
         # Requests to dead hosts last until their deadlines, and must not hold back those to the neighbors.

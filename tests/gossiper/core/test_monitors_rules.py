@@ -30,7 +30,7 @@ from gossiper.core.effects import (
 from gossiper.core.events import EndpointSuspected
 from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
 from gossiper.core.liveness.probes import PROBES_IN_FLIGHT_MAX
-from gossiper.core.liveness.relays import REQUESTS_IN_FLIGHT_MAX
+from gossiper.core.liveness.relays import REQUESTS_IN_FLIGHT_MAX, SCOUTS_MAX
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,
@@ -433,6 +433,18 @@ def test_relay_that_has_reached_one_member_is_asked_about_the_next() -> None:
     assert bridge in [
         peer for _, peer, ask in node.list_sends(IndirectEchoRequest) if ask.targets[0].endpoint == node.other
     ]
+
+
+@pytest.mark.parametrize(("size", "is_searching"), [(SCOUTS_MAX, True), (SCOUTS_MAX + 1, False)])
+def test_small_cluster_searches_for_a_bridge_once_if_several_members_are_silent(size: int, is_searching: bool) -> None:
+    node = Watcher(size)
+    node.silent.add(node.state.overlay.neighbors[1])
+    node.silence_target(7)
+    assert node.list_receivers(IndirectEchoRequest).count(node.other) == is_searching
+    node.vote(node.other, node.relays[0])
+    assert node.get_liveness() is SUSPECT, "a scout should not vote"
+    node.receive(IndirectEchoAck(build_sender(node.other), node.target, GENERATION, HEARTBEAT))
+    assert (node.get_liveness() is ALIVE) is is_searching
 
 
 # -- invariant 5: the work is bounded ----------------------------------------------------------------------------------
