@@ -71,9 +71,12 @@ class ScriptedNode:
     The peers reply to requests and push heartbeats on a stream that never ends. They send nothing else.
     """
 
-    def __init__(self, size: int = 12, *, failure_detection: str = "monitors", **settings: Any) -> None:
+    def __init__(
+        self, size: int = 12, *, failure_detection: str = "monitors", polled_peer: str | None = None, **settings: Any
+    ) -> None:
         cluster = Cluster(0, failure_detection=failure_detection)
         self.engine = cluster.add(LOCAL, generation=GENERATION, **{"seeds": (), **settings})
+        self.engine.schedule.polled_peer = polled_peer
         self.state, self.table = self.engine.state, self.engine.state.table
         self.peers = list_peers(size)
         self.seconds = 0.0

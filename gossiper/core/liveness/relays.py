@@ -60,9 +60,11 @@ class Relays:
     def search_bridge(self, member: Member, target: SilentMember) -> list[Effect]:
         """Return requests that ask all peers to probe a member, unless this node has done that recently."""
         state, now = self._state, self._state.now.monotonic
-        if now - self._searched_at < self._memory_seconds or len(state.peers.live) > SCOUTS_MAX:
+        if now - self._searched_at < self._memory_seconds:
             return []
         self._searched_at = now
+        if sum(not other.is_stopped for other in state.table) - 1 > SCOUTS_MAX:
+            return []
         scouts = [peer.endpoint for peer in state.peers.live if peer not in state.overlay.silent]
         state.peers.investigations[member].scouts = frozenset(scouts)
         return [Send(peer, IndirectEchoRequest(state.sender, (target,))) for peer in scouts]

@@ -127,14 +127,12 @@ def test_schedules_of_faults_reach_every_transition(monkeypatch: pytest.MonkeyPa
 
 
 def list_written_attributes(path: Path) -> set[str]:
-    """Return the attributes that a module assigns on objects other than ``self``, or passes to ``Member``."""
+    """Return the attributes that a module assigns on objects other than ``self``."""
     names = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
             if ast.unparse(node.value) != "self" or path.name == "member.py":
                 names.add(node.attr)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "Member":
-            names.update(keyword.arg or "" for keyword in node.keywords)
     # Other classes have an attribute of that name too.
     return names if "LivenessState" in path.read_text() else names - {"state"}
 

@@ -141,8 +141,7 @@ class Newcomer(ScriptedNode):
 
     def __init__(self, news_count: int, size: int = 30) -> None:
         self.news = [build_state(f"127.2.0.{host + 1}:7000", verdict=1) for host in range(news_count)]
-        super().__init__(size, reported_peers={FIRST_PEER: True})
-        self.engine.schedule.is_introduced = True
+        super().__init__(size, polled_peer=FIRST_PEER)
 
     def respond(self, peer: str, request: Request) -> Reply:
         reply = super().respond(peer, request)
