@@ -113,7 +113,8 @@ class ExchangeSchedule:
         # A stalled member leads a cluster of its own, and chance would take minutes to find it.
         if self.silent_seeds:
             peers.append(self._rng.choice(list(self.silent_seeds)))
-        return list(dict.fromkeys(peers))
+        # A crowd of newcomers knows only its seed. Their rounds, on top of their polls, would keep it from catching up.
+        return [peer for peer in dict.fromkeys(peers) if peer != self.polled_peer]
 
     def _list_unreachable(self) -> list[str]:
         absent_peers = self._state.peers.absent

@@ -128,11 +128,9 @@ def test_schedules_of_faults_reach_every_transition(monkeypatch: pytest.MonkeyPa
 
 def list_written_attributes(path: Path) -> set[str]:
     """Return the attributes that a module assigns on objects other than ``self``."""
-    names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            if ast.unparse(node.value) != "self" or path.name == "member.py":
-                names.add(node.attr)
+    nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Attribute)]
+    targets = [node for node in nodes if isinstance(node.ctx, ast.Store)]
+    names = {node.attr for node in targets if ast.unparse(node.value) != "self" or path.name == "member.py"}
     # Other classes have an attribute of that name too.
     return names if "LivenessState" in path.read_text() else names - {"state"}
 

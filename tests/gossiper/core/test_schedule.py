@@ -173,6 +173,11 @@ def test_delay_between_polls_grows_with_the_cluster() -> None:
     assert 0.1 <= min(small) <= max(small) < 2 <= min(large)
 
 
+def test_rounds_do_not_call_the_peer_that_is_being_polled() -> None:
+    node = ScriptedNode(1, polled_peer=FIRST_PEER, seeds=(FIRST_PEER,))
+    assert [node.engine.schedule.start_round() for _ in range(IDLE_ROUNDS)] == [[]] * IDLE_ROUNDS
+
+
 def test_newcomer_stops_polling_a_peer_that_fails() -> None:
     node = Newcomer(100)
     node.refusing.add(FIRST_PEER)
