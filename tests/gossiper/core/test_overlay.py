@@ -43,9 +43,8 @@ def build_overlay(endpoints: list[str], neighbor_count: int = 4) -> tuple[Endpoi
     local, *peers = (Member(endpoint, 1, 1000, 0.0) for endpoint in endpoints)
     table = EndpointTable(local, Now(0.0, 0.0), has_verdicts=True)
     overlay = Overlay(table, neighbor_count)
-    for peer in peers:
-        table.add(peer)
-    for member in table:
+    for member in (local, *peers):
+        table.add(member)
         overlay.add(member)
     return table, overlay
 
