@@ -4,6 +4,8 @@ An ``EngineEvent`` is an input, such as a received message, a timer or an operat
 that describes an action, such as sending a message or writing a file. The caller must execute effects in order.
 
 The events that subscribers receive are defined separately in ``events``, and are delivered by the ``Notify`` effect.
+
+Nothing modifies these objects. They are not frozen, because that doubles the time to define and to create them.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from gossiper.core.messages import Heartbeat, Reply, Request, UserEvent, WatchRe
 # -- events from timers and the network --------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RoundDue:
     """A gossip interval has elapsed, so the next round should start."""
 
@@ -25,19 +27,19 @@ class RoundDue:
     """The time by which the timer for this round has fired late."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TimerDue:
     """The time requested by a ``WakeAt`` effect has arrived. Spurious wakeups are harmless."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RequestReceived:
     """A peer sent a valid request."""
 
     request: Request
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReplyReceived:
     """A peer replied to a request from this node."""
 
@@ -48,7 +50,7 @@ class ReplyReceived:
     """The duration of the call, as a fraction of the configured deadline."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SendFailed:
     """A request from this node to ``peer`` failed or got no reply."""
 
@@ -61,7 +63,7 @@ class SendFailed:
     """Whether the peer would reject the request again."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HeartbeatReceived:
     """A heartbeat arrived on the stream that an ``OpenWatch`` effect opened to ``peer``."""
 
@@ -69,7 +71,7 @@ class HeartbeatReceived:
     heartbeat: Heartbeat
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WatchEnded:
     """The stream from ``peer`` has ended. ``reason`` is empty if it was complete, and otherwise as in SendFailed."""
 
@@ -77,14 +79,14 @@ class WatchEnded:
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GenerationPersisted:
     """The generation requested by ``PersistGeneration`` has been written to disk."""
 
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GenerationNotPersisted:
     """The generation requested by ``PersistGeneration`` could not be written to disk."""
 
@@ -95,7 +97,7 @@ class GenerationNotPersisted:
 # -- commands from the application and operators -----------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StartRequested:
     """A request to end the search, and to publish ``values`` in ``generation``, which must already be persisted."""
 
@@ -105,7 +107,7 @@ class StartRequested:
     """How long a node that has found no member keeps searching before it leads alone."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Publish:
     """A request to set local application states. A value of None deletes the key.
 
@@ -118,14 +120,14 @@ class Publish:
     """The wall-clock time in milliseconds after which all nodes treat the values as absent, or 0 for never."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StatusChangeRequested:
     """A request to change the local STATUS, for example from BOOT to NORMAL."""
 
     status: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HealthChangeRequested:
     """A request to publish whether the application is serving, and the reason if it is not."""
 
@@ -133,14 +135,14 @@ class HealthChangeRequested:
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CandidacyRequested:
     """A request to become a candidate for a role, because the application has a job for it."""
 
     role: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HigherTokenReported:
     """A report that the application's store holds ``token`` for ``role``, and rejects lower ones."""
 
@@ -148,7 +150,7 @@ class HigherTokenReported:
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class JobCompleted:
     """A report that the periodic job of ``role`` has finished the run that started at the Unix time ``wall_ms``."""
 
@@ -156,31 +158,31 @@ class JobCompleted:
     wall_ms: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LeaveRequested:
     """A request to leave the cluster permanently."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ShutdownRequested:
     """A request to announce a shutdown and stop gossiping."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class EnableRequested:
     """A request to resume gossip after a shutdown. ``generation`` must already be persisted."""
 
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RemoveRequested:
     """A request to remove a dead node by host id."""
 
     host_id: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class AssassinateRequested:
     """A request to remove the node at ``endpoint``. ``force`` is required if it is still sending heartbeats."""
 
@@ -188,7 +190,7 @@ class AssassinateRequested:
     force: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SeedsChanged:
     """The list of seeds is known, which starts the search for the cluster, or has changed."""
 
@@ -197,7 +199,7 @@ class SeedsChanged:
     """The errors of the sources that could not be read, and that may list further seeds."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Broadcast:
     """A request to send a user event to every node."""
 
@@ -237,14 +239,14 @@ EngineEvent = (
 # -- effects -----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SendReply:
     """Send ``reply`` in response to the request being handled."""
 
     reply: Reply
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Send:
     """Send ``request`` to ``peer``, then report ReplyReceived or SendFailed."""
 
@@ -252,14 +254,14 @@ class Send:
     request: Request
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Disconnect:
     """Make the following ``Send`` effects to ``peer`` use a new connection. Calls in progress continue."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class OpenWatch:
     """Open a heartbeat stream from ``peer``. Report HeartbeatReceived for each message, and finally WatchEnded."""
 
@@ -268,35 +270,35 @@ class OpenWatch:
     timeout_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CloseWatch:
     """Cancel the heartbeat stream from ``peer``, without reporting WatchEnded."""
 
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SendHeartbeat:
     """Write ``heartbeat`` to all streams that peers have opened from this node."""
 
     heartbeat: Heartbeat
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WakeAt:
     """Schedule a ``TimerDue`` event for the given monotonic time. Earlier ``WakeAt`` effects remain scheduled."""
 
     monotonic: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Notify:
     """Deliver an event to subscribers."""
 
     event: Event
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Published:
     """The values of the ``Publish`` command with this ``ticket`` were published under ``version``."""
 
@@ -304,21 +306,21 @@ class Published:
     version: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PersistGeneration:
     """Write this generation to disk, then report GenerationPersisted or GenerationNotPersisted."""
 
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Stop:
     """Stop this node immediately and without an announcement, because another node has its host id or address."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Count:
     """Add ``amount`` to a counter metric. An empty ``label`` means that the metric has no label."""
 
@@ -328,7 +330,7 @@ class Count:
     label_name: str = "reason"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Warn:
     """Log a warning. Warnings with the same ``key`` are rate-limited."""
 

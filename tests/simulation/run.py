@@ -115,7 +115,7 @@ async def _run_phases(world: World) -> None:
 
 async def _run_state_phases(world: World) -> None:
     if not world.options.store:
-        # Compact digests only cover generations that are at least a minute old.
+        # Members that have just started get longer timeouts, which would hide the ordinary ones.
         get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
         await asyncio.sleep(_RECONNECT_SECONDS)
         if world.swarm.nodes >= LARGE_NODES[0] and world.swarm.detection == "monitors":

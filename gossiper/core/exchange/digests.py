@@ -211,7 +211,7 @@ class DigestExchange:
         if ack.bucket_checksums and not syn.buckets.indexes:
             return self._list_differing_buckets(called_peer, ack), False
         updated_count = state.apply(ack.states, endpoint)
-        if endpoint == called_peer and self._has_local_state(syn, ack):  # Only the called address is authenticated.
+        if self._has_local_state(called_peer, syn, ack):
             state.record_peer_knowledge(self._table.get(endpoint), syn.sender.generation, syn.local_version)
         if not syn.buckets.indexes:
             return [_COUNT_EQUAL], False
@@ -232,8 +232,10 @@ class DigestExchange:
             return [_COUNT_EQUAL]
         return [Send(ack.sender.endpoint, self.build_syn(Buckets(total, indexes)))]
 
-    def _has_local_state(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> bool:
+    def _has_local_state(self, called_peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> bool:
         """Return True if the ACK shows that the peer has the local state as it was when the SYN was sent."""
+        if ack.sender.endpoint != called_peer:  # Only the called address is authenticated.
+            return False
         is_compared = (
             not syn.buckets.indexes or self._table.local.address_hash % syn.buckets.total in syn.buckets.indexes
         )
