@@ -24,9 +24,9 @@ from benchmarks.common import Json, create_parser, format_table, log_progress, p
 from benchmarks.engines import create_engine, create_exchange, overwrite_state
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST, Peer, skip_if_unavailable
 from benchmarks.states import Difference, build_snapshot, parse_state
+from gossiper.core.detection.watches import WATCH_HEARTBEATS
 from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.exchange.schedule import IDLE_ROUNDS
-from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Heartbeat, Request, WatchRequest
 from gossiper.core.versions import Now
 from gossiper.wire import codec

@@ -13,6 +13,7 @@ from gossiper.core.application_states import (
     format_health,
     format_left_status,
 )
+from gossiper.core.detection.base import FailureDetection
 from gossiper.core.dissemination.rumours import FANOUT, RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
@@ -29,7 +30,6 @@ from gossiper.core.effects import (
 )
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.identity.removal import build_assassination, build_removal
-from gossiper.core.liveness.detection import FailureDetection
 from gossiper.core.messages import (
     EndpointState,
     Farewell,

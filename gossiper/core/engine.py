@@ -31,6 +31,11 @@ from gossiper.core.application_states import (
     Status,
 )
 from gossiper.core.commands import Commands
+from gossiper.core.detection.base import FailureDetection
+from gossiper.core.detection.heartbeats import HEARTBEAT_PARTNERS, LOCAL_PAUSE_SECONDS, GossipedHeartbeats
+from gossiper.core.detection.monitors import Monitors
+from gossiper.core.detection.probes import Probes
+from gossiper.core.detection.timeouts import Timeouts
 from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.rumours import FANOUT, RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
@@ -72,12 +77,7 @@ from gossiper.core.handlers import MessageHandlers
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.leadership import Leadership
 from gossiper.core.lifecycle import Lifecycle, Phase
-from gossiper.core.liveness.detection import FailureDetection
-from gossiper.core.liveness.heartbeats import HEARTBEAT_PARTNERS, LOCAL_PAUSE_SECONDS, GossipedHeartbeats
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE, LocalHealth
-from gossiper.core.liveness.monitors import Monitors
-from gossiper.core.liveness.probes import Probes
-from gossiper.core.liveness.timeouts import Timeouts
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     STARTUP_GENERATION,

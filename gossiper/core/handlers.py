@@ -10,6 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 from gossiper.core.contact import Contact
+from gossiper.core.detection.base import FailureDetection
+from gossiper.core.detection.opinions import build_view_reply
+from gossiper.core.detection.probes import Probes
 from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.rumours import ABSENT_REASONS, Push, RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
@@ -26,10 +29,7 @@ from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.lifecycle import Lifecycle
-from gossiper.core.liveness.detection import FailureDetection
 from gossiper.core.liveness.local_health import SLOW_CALL_FRACTION, LocalHealth
-from gossiper.core.liveness.opinions import build_view_reply
-from gossiper.core.liveness.probes import Probes
 from gossiper.core.member import Member
 from gossiper.core.messages import (
     ALL_BUCKETS,

@@ -137,9 +137,9 @@ ALL_BUCKETS: Final = Buckets(1, (0,))
 
 
 class HeartbeatColumn(NamedTuple):
-    """The heartbeats of the members that a SYN does not list, as described in ``liveness.heartbeats``."""
+    """The heartbeats of the members that a SYN does not list, as described in ``detection.heartbeats``."""
 
-    roster_checksum: int
+    order_checksum: int
     lags: Sequence[int]
 
 

@@ -39,7 +39,7 @@ from gossiper.core.events import (
     EndpointView,
     StateChanged,
 )
-from gossiper.core.identity.hosts import HostIds
+from gossiper.core.hosts import HostIds
 from gossiper.core.liveness.peers import PeerLiveness, Trigger
 from gossiper.core.member import Member
 from gossiper.core.messages import EndpointState, Liveness, Sender, VersionedValue, is_within_state_limits

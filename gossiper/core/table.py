@@ -7,7 +7,7 @@ nodes can compare their views without visiting the members. A checksum must cove
 * The heartbeat of an admitted member changes every interval and concerns only its monitors, so it is not covered.
 * The heartbeat of any other member is covered. It converges if that member is dead, which dates its end for all nodes.
   If it is running although nobody reaches it, the heartbeat is the only way for all nodes to learn that.
-* Without monitors, nobody is admitted and no heartbeat is covered, because ``liveness.heartbeats`` carries them all.
+* Without monitors, nobody is admitted and no heartbeat is covered, because ``detection.heartbeats`` carries them all.
 """
 
 from __future__ import annotations

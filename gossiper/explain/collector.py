@@ -10,10 +10,10 @@ from dataclasses import replace
 from typing import Final
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS, GONE_STATUSES, ApplicationState, Status
+from gossiper.core.detection.base import Ballot
+from gossiper.core.detection.opinions import is_outdated
 from gossiper.core.endpoints import canonical_endpoint, parse_endpoint
 from gossiper.core.engine import GossipEngine
-from gossiper.core.liveness.detection import Ballot
-from gossiper.core.liveness.opinions import is_outdated
 from gossiper.core.member import NEVER, LivenessState, Member
 from gossiper.core.messages import Liveness, Opinion
 from gossiper.core.state import ClusterState

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from gossiper.core.application_states import GONE_STATUSES
+from gossiper.core.detection.base import Silence
 from gossiper.core.effects import (
     Effect,
     EngineEvent,
@@ -35,7 +36,6 @@ from gossiper.core.events import (
     EndpointTrusted,
     Event,
 )
-from gossiper.core.liveness.detection import Silence
 from gossiper.core.member import Member
 from gossiper.core.messages import EchoReply, EchoRequest, IndirectEchoAck, IndirectEchoRequest
 

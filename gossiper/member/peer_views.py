@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from gossiper.core.liveness.opinions import find_non_live_members
+from gossiper.core.detection.opinions import find_non_live_members
 from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.errors import TransportError
 from gossiper.limits import VIEW_REQUESTS_IN_FLIGHT_MAX

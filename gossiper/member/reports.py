@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
+from gossiper.core.detection.base import Silence
+from gossiper.core.detection.opinions import is_outdated
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import (
     EndpointDead,
@@ -18,8 +20,6 @@ from gossiper.core.events import (
     LocalStopped,
     StateChanged,
 )
-from gossiper.core.liveness.detection import Silence
-from gossiper.core.liveness.opinions import is_outdated
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, UserEvent
 from gossiper.core.versions import Now

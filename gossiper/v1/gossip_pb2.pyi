@@ -180,14 +180,14 @@ Global___GossipDigestSyn: _TypeAlias = GossipDigestSyn  # noqa: Y015
 @_typing.final
 class HeartbeatColumn(_message.Message):
     """With gossips_heartbeats, the heartbeats of all endpoints outside the SYN's buckets that have no final status, in the
-    order of the endpoints. A receiver whose roster_checksum differs ignores the column.
+    order of the endpoints. A receiver whose order_checksum differs ignores the column.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    ROSTER_CHECKSUM_FIELD_NUMBER: _builtins.int
+    ORDER_CHECKSUM_FIELD_NUMBER: _builtins.int
     LAGS_FIELD_NUMBER: _builtins.int
-    roster_checksum: _builtins.int
+    order_checksum: _builtins.int
     """The xxh3_64 of those endpoints, separated by spaces, followed by their generations as little-endian uint64."""
     @_builtins.property
     def lags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -196,12 +196,12 @@ class HeartbeatColumn(_message.Message):
     def __init__(
         self,
         *,
-        roster_checksum: _builtins.int = ...,
+        order_checksum: _builtins.int = ...,
         lags: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lags", b"lags", "roster_checksum", b"roster_checksum"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lags", b"lags", "order_checksum", b"order_checksum"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

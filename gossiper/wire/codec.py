@@ -203,7 +203,7 @@ def _encode_liveness_message(
 def _encode_column(column: HeartbeatColumn | None) -> gossip_pb2.HeartbeatColumn | None:
     if column is None:
         return None
-    return gossip_pb2.HeartbeatColumn(roster_checksum=column.roster_checksum, lags=column.lags)
+    return gossip_pb2.HeartbeatColumn(order_checksum=column.order_checksum, lags=column.lags)
 
 
 def _add_digests(
@@ -519,7 +519,7 @@ def _decode_column(wire: gossip_pb2.GossipDigestSyn | gossip_pb2.GossipDigestAck
     if not wire.HasField("heartbeats"):
         return None
     _check_count("heartbeats", len(wire.heartbeats.lags), limits.ENDPOINTS_MAX)
-    return HeartbeatColumn(wire.heartbeats.roster_checksum, wire.heartbeats.lags[:])
+    return HeartbeatColumn(wire.heartbeats.order_checksum, wire.heartbeats.lags[:])
 
 
 def _decode_digests(field_name: str, wire: Sequence[gossip_pb2.GossipDigest]) -> tuple[GossipDigest, ...]:

@@ -10,6 +10,8 @@ from dataclasses import replace
 import pytest
 from engine_cluster import Cluster
 
+from gossiper.core.detection.monitors import UNKNOWN_INTERVALS
+from gossiper.core.detection.opinions import build_opinion
 from gossiper.core.effects import (
     AssassinateRequested,
     LeaveRequested,
@@ -18,8 +20,6 @@ from gossiper.core.effects import (
     ShutdownRequested,
     TimerDue,
 )
-from gossiper.core.liveness.monitors import UNKNOWN_INTERVALS
-from gossiper.core.liveness.opinions import build_opinion
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,

@@ -32,8 +32,8 @@ from itertools import chain
 from random import Random
 from typing import Final
 
+from gossiper.core.detection.base import FailureDetection
 from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
-from gossiper.core.liveness.detection import FailureDetection
 from gossiper.core.member import Member
 from gossiper.core.messages import (
     NO_BUCKETS,

@@ -1,1 +1,1 @@
-"""Node identity: startup checks, generations, host ids, removal and replacement."""
+"""Node identity: the local generation and values, and the removal of other nodes."""

@@ -1,1 +1,1 @@
-"""Failure detection through monitors, probes, suspicions and local health."""
+"""The liveness of members: its state machine, the evidence against a member, and the health of the observer."""

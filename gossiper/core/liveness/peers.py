@@ -5,7 +5,7 @@ It runs from ``TRANSITIONS``. Monitors and gossiped heartbeats are two sources o
 1. A member is alive only if its current generation has replied to a probe, from this node or from another member.
 2. Members share that knowledge as a *verdict*, a counter that each admission makes odd and each conviction makes even.
    The highest verdict wins. An admission takes effect immediately. A conviction from elsewhere does not mark a live
-   member down until ``liveness.monitors`` has accepted it.
+   member down until ``detection.monitors`` has accepted it.
 3. A generation that has announced its end never becomes alive again.
 4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted.
 5. Events are emitted after the change.

@@ -20,11 +20,11 @@ from typing import Any
 
 import pytest
 
+from gossiper.core.detection.heartbeats import GossipedHeartbeats
+from gossiper.core.detection.probes import Probes
 from gossiper.core.effects import Count, Send, SendReply
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.failure_detector import PHI_FACTOR, ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.heartbeats import GossipedHeartbeats
-from gossiper.core.liveness.probes import Probes
 from gossiper.core.member import Member
 from gossiper.core.messages import (
     ALL_BUCKETS,

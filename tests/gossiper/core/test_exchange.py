@@ -267,7 +267,7 @@ def test_a_hostile_column_changes_no_heartbeat(as_of_ms: int, lag: int, count: i
     first, second = create_pair("heartbeats", map(build_delta, PEERS))
     syn, before = build_syn(first), describe(second)
     assert syn.heartbeats is not None
-    column = HeartbeatColumn(syn.heartbeats.roster_checksum, [lag] * count)
+    column = HeartbeatColumn(syn.heartbeats.order_checksum, [lag] * count)
     second.handle(
         RequestReceived(codec.decode_syn(codec.encode(replace(syn, as_of_ms=as_of_ms, heartbeats=column)))), START
     )

@@ -11,10 +11,10 @@ import pytest
 from engine_cluster import Cluster, make_converged_cluster, make_monitored_cluster
 
 import gossiper
+from gossiper.core.detection.watches import WATCH_HEARTBEATS
 from gossiper.core.effects import ShutdownRequested
 from gossiper.core.liveness import peers
 from gossiper.core.liveness.peers import TRANSITIONS, PeerLiveness, Trigger
-from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.member import LivenessState, Member
 from gossiper.core.messages import EchoRequest, Suspicion, WatchRequest
 

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 from engine_cluster import Cluster, make_monitored_cluster
 
+from gossiper.core.detection.watches import WATCH_HEARTBEATS
 from gossiper.core.effects import Publish, Send, ShutdownRequested, TimerDue, Warn, WatchEnded
-from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.messages import Rumour
 
 A, B, C = (f"10.0.0.{number}:7000" for number in range(3))

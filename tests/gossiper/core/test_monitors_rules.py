@@ -17,6 +17,9 @@ from scripted_peers import (
     build_state,
 )
 
+from gossiper.core.detection.opinions import build_opinion, find_non_live_members
+from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX
+from gossiper.core.detection.relays import REQUESTS_IN_FLIGHT_MAX, SCOUTS_MAX
 from gossiper.core.effects import (
     Disconnect,
     Effect,
@@ -28,9 +31,6 @@ from gossiper.core.effects import (
     WatchEnded,
 )
 from gossiper.core.events import EndpointSuspected
-from gossiper.core.liveness.opinions import build_opinion, find_non_live_members
-from gossiper.core.liveness.probes import PROBES_IN_FLIGHT_MAX
-from gossiper.core.liveness.relays import REQUESTS_IN_FLIGHT_MAX, SCOUTS_MAX
 from gossiper.core.messages import (
     Conviction,
     EchoRequest,

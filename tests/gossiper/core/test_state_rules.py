@@ -23,6 +23,8 @@ from state_driver import (
 )
 
 from gossiper.core import state as state_module
+from gossiper.core.detection.heartbeats import GossipedHeartbeats
+from gossiper.core.detection.probes import Probes
 from gossiper.core.effects import Send
 from gossiper.core.endpoints import Networks
 from gossiper.core.events import (
@@ -36,8 +38,6 @@ from gossiper.core.events import (
     EndpointRestarted,
     StateChanged,
 )
-from gossiper.core.liveness.heartbeats import GossipedHeartbeats
-from gossiper.core.liveness.probes import Probes
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoReply,

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from scripted_peers import GENERATION, STRANGER, ScriptedNode, build_sender
 
+from gossiper.core.detection.watches import WATCH_HEARTBEATS
 from gossiper.core.effects import HeartbeatReceived, OpenWatch, SendHeartbeat, ShutdownRequested, WatchEnded
-from gossiper.core.liveness.watches import WATCH_HEARTBEATS
 from gossiper.core.messages import EchoRequest, Heartbeat, Liveness, WatchRequest
 
 

@@ -10,7 +10,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError
-from gossiper.core.liveness.probes import PROBES_IN_FLIGHT_MAX
+from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     EchoRequest,

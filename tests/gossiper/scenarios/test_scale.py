@@ -10,7 +10,7 @@ import pytest
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, UserEvent
-from gossiper.core.liveness.monitors import Monitors
+from gossiper.core.detection.monitors import Monitors
 from gossiper.testing import Crossing, Fault, FaultKind
 
 pytestmark = pytest.mark.slow

@@ -6,10 +6,10 @@ import heapq
 import math
 from typing import Final
 
+from gossiper.core.detection.watches import Watch
 from gossiper.core.failure_detector import ArrivalWindow, NormalModel, PhiAccrualFailureDetector
 from gossiper.core.liveness.investigation import Investigation, SlownessEvidence, compute_timeout_factor
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
-from gossiper.core.liveness.watches import Watch
 from gossiper.core.member import Member
 from gossiper.core.state import ClusterState
 

@@ -29,6 +29,11 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from gossiper.core.detection.base import Ballot, FailureDetection, Silence
+from gossiper.core.detection.investigator import Investigator, count_required_votes
+from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX, Probes
+from gossiper.core.detection.timeouts import Timeouts
+from gossiper.core.detection.watches import Watch
 from gossiper.core.effects import (
     Effect,
     EngineEvent,
@@ -39,12 +44,7 @@ from gossiper.core.effects import (
     SendFailed,
     WatchEnded,
 )
-from gossiper.core.liveness.detection import Ballot, FailureDetection, Silence
-from gossiper.core.liveness.investigator import Investigator, count_required_votes
 from gossiper.core.liveness.peers import Trigger
-from gossiper.core.liveness.probes import PROBES_IN_FLIGHT_MAX, Probes
-from gossiper.core.liveness.timeouts import Timeouts
-from gossiper.core.liveness.watches import Watch
 from gossiper.core.member import LivenessState, Member
 from gossiper.core.messages import (
     AddressedRequest,

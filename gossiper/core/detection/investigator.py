@@ -1,4 +1,4 @@
-"""Advances the investigations of ``liveness.monitors``: it probes, asks other nodes, votes and convicts.
+"""Advances the investigations of ``detection.monitors``: it probes, asks other nodes, votes and convicts.
 
 These invariants hold:
 
@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from gossiper.core.detection.probes import Probes
+from gossiper.core.detection.relays import Relays
+from gossiper.core.detection.timeouts import Timeouts
 from gossiper.core.effects import Disconnect, Effect, Send
 from gossiper.core.liveness.investigation import Investigation, VoterEvidence, choose_voters
 from gossiper.core.liveness.peers import Trigger
-from gossiper.core.liveness.probes import Probes
-from gossiper.core.liveness.relays import Relays
-from gossiper.core.liveness.timeouts import Timeouts
 from gossiper.core.member import LivenessState, Member
 from gossiper.core.messages import SilentMember, Suspicion
 from gossiper.core.state import ClusterState

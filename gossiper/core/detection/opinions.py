@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from gossiper.core.liveness.detection import FailureDetection
+from gossiper.core.detection.base import FailureDetection
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.core.state import ClusterState

@@ -1,6 +1,6 @@
 """The interface between the engine and a method of failure detection, of which a cluster uses one.
 
-``liveness.monitors`` and ``liveness.heartbeats`` implement it. Both turn what they observe into triggers for
+``detection.monitors`` and ``detection.heartbeats`` implement it. Both turn what they observe into triggers for
 ``liveness.peers``. Each overrides only the methods for the events that it uses.
 """
 

@@ -19,11 +19,11 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from gossiper.core.detection.base import FailureDetection, Silence
+from gossiper.core.detection.probes import Probes
 from gossiper.core.effects import Effect
 from gossiper.core.failure_detector import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.detection import FailureDetection, Silence
 from gossiper.core.liveness.peers import Trigger
-from gossiper.core.liveness.probes import Probes
 from gossiper.core.member import Member
 from gossiper.core.messages import Buckets, EchoReply, HeartbeatColumn
 from gossiper.core.state import ClusterState
@@ -114,7 +114,7 @@ class GossipedHeartbeats(FailureDetection):
     def unpack_heartbeats(self, column: HeartbeatColumn, listed: Buckets, as_of_ms: int, source: str) -> None:
         """Apply the newer heartbeats in ``column``, unless the peer lists other members than this node."""
         members, checksum = self._list_unlisted(listed)
-        if (checksum, len(members)) != (column.roster_checksum, len(column.lags)):
+        if (checksum, len(members)) != (column.order_checksum, len(column.lags)):
             return
         for member, lag in zip(members, column.lags, strict=True):
             heartbeat = _predict(member, as_of_ms) - lag
