@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossiper.core.events import Event
-from gossiper.core.messages import Heartbeat, Reply, Request, UserEvent, WatchRequest
+from gossiper.core.messages import EndpointState, Heartbeat, Reply, Request, UserEvent, WatchRequest
 
 # -- events from timers and the network --------------------------------------------------------------------------------
 
@@ -105,6 +105,8 @@ class StartRequested:
     values: Mapping[str, str | None]
     alone_seconds: float = 0.0
     """How long a node that has found no member keeps searching before it leads alone."""
+    departures: tuple[EndpointState, ...] = ()
+    """The saved states of the members that had left or were removed in an earlier run."""
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ The engine delegates to these modules:
 * ``overlay`` chooses the few peers that this node calls.
 * ``exchange`` finds the differences between two nodes (SYN, ACK and ACK2).
 * ``state`` merges updates and emits events.
-* ``liveness`` detects failures.
+* ``detection`` observes the members, and ``liveness`` decides from that which of them are alive.
 * ``dissemination`` pushes changes to all nodes immediately.
 * ``identity`` manages the local generation and the removal of nodes.
 * ``leadership`` and ``owners`` decide which member leads a role and which owns a key.
@@ -32,12 +32,12 @@ from gossiper.core.application_states import (
 )
 from gossiper.core.commands import Commands
 from gossiper.core.detection.base import FailureDetection
-from gossiper.core.detection.heartbeats import HEARTBEAT_PARTNERS, LOCAL_PAUSE_SECONDS, GossipedHeartbeats
+from gossiper.core.detection.heartbeats import LOCAL_PAUSE_SECONDS, GossipedHeartbeats
 from gossiper.core.detection.monitors import Monitors
 from gossiper.core.detection.probes import Probes
 from gossiper.core.detection.timeouts import Timeouts
 from gossiper.core.diagnostics import Diagnostics
-from gossiper.core.dissemination.rumours import FANOUT, RumourQueue
+from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
     CandidacyRequested,
@@ -69,7 +69,8 @@ from gossiper.core.effects import (
     WatchEnded,
 )
 from gossiper.core.endpoints import Networks
-from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointReplaced, Event
+from gossiper.core.events import EndpointReplaced, Event
+from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.failure_detector import NormalModel
@@ -77,7 +78,7 @@ from gossiper.core.handlers import MessageHandlers
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.leadership import Leadership
 from gossiper.core.lifecycle import Lifecycle, Phase
-from gossiper.core.liveness.local_health import OVERLOAD_SCORE, LocalHealth
+from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
     PROTOCOL_VERSION,
     STARTUP_GENERATION,
@@ -127,7 +128,7 @@ class GossipEngine:
         generation and sends ``StartRequested``.
         """
         interval_seconds = config.interval_ms / 1000
-        uses_monitors = config.failure_detection == Monitors.name
+        method = Monitors if config.failure_detection == Monitors.name else GossipedHeartbeats
         self.config = config
         self.state = ClusterState(
             Sender(
@@ -139,14 +140,15 @@ class GossipEngine:
             ),
             config.interval_ms,
             now,
-            neighbor_count=FANOUT if uses_monitors else HEARTBEAT_PARTNERS,
+            neighbor_count=method.neighbor_count,
+            has_verdicts=method.has_verdicts,
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
         )
         self.health = health = LocalHealth(interval_seconds)
         self._probes = Probes(self.state, rng)
         self.detection: FailureDetection
-        if uses_monitors:
+        if method is Monitors:
             timeouts = Timeouts(self.state, health, config.phi_threshold, NormalModel(config.acceptable_pause_seconds))
             self.detection = Monitors(self.state, self._probes, timeouts, rng, self._may_watch)
         else:
@@ -156,13 +158,16 @@ class GossipEngine:
         self.rumours = RumourQueue(self.state, health, rng, quiet_keys=config.quiet_keys)
         self._diagnostics = Diagnostics(self.state, health, interval_seconds)
         self.user_events = UserEvents(self.state, self.rumours)
-        self.lifecycle = Lifecycle(self.state)
+        self.lifecycle = Lifecycle(self.state, self.local)
         self.owners = Owners(self.state, self.lifecycle)
         self.leadership = Leadership(self.state, self.local, self.lifecycle, rng, min_members=config.min_members)
         digests = DigestExchange(self.state, self.detection, rng)
         former_peers = {peer.endpoint: peer.host_id for peer in config.saved_peers if peer.endpoint in self.state.table}
         self.search = Search(self.state, self.lifecycle, digests, config.join, former_peers)
-        self.schedule = ExchangeSchedule(self.state, health, rng, needs_every_round=self.detection.needs_every_round)
+        self.catch_up = CatchUp(self.state, rng)
+        self.schedule = ExchangeSchedule(
+            self.state, health, self.catch_up, rng, needs_every_round=method.needs_every_round
+        )
         self._commands = Commands(self.state, self.local, self.detection, self.rumours, self.user_events)
         self._handlers = MessageHandlers(
             self.state,
@@ -173,6 +178,7 @@ class GossipEngine:
             self.detection,
             digests,
             self.schedule,
+            self.catch_up,
             self.rumours,
             self.user_events,
             self.leadership.contact,
@@ -231,17 +237,18 @@ class GossipEngine:
             effects += self._push_heartbeat()
         effects += self.local.handle_claims()
         effects += self._run_timers()
+        # The view is now final for this event. The phase follows from it, and the local claims follow from both.
         self.lifecycle.update()
         changes = self.state.table.drain_events()
         self.leadership.handle_events(changes)
         leader_changes, leadership_effects = self.leadership.step()
         effects += leadership_effects
-        changes += self.state.table.drain_events()
+        changes += self.state.table.drain_events()  # A claim is a change too, and is pushed in the same rumour.
         self.owners.handle_events(changes)
         effects += self._spread_changes(event, changes)
         self._record_publishes(effects)
         effects += self.rumours.step()
-        effects += self._schedule_wakeup()
+        effects += self._schedule_wakeup()  # Each step above may have set a timer.
         effects += self._report_rejections()
         # Notify first, because a Send rejected as busy re-enters handle() before the rest of this list is executed.
         return [*map(Notify, (*changes, *leader_changes)), *map(self._handlers.address, effects)]
@@ -290,20 +297,20 @@ class GossipEngine:
         due = self.state.now.monotonic + TIMER_TOLERANCE_SECONDS
         if self.detection.due <= due:
             effects += self.detection.step()
-        if self.schedule.due <= due:
-            effects += map(self._handlers.start_exchange, self.schedule.poll())
+        if self.catch_up.due <= due:
+            effects += map(self._handlers.start_exchange, self.catch_up.poll())
         return effects + self._probes.send_waiting()
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
         """Queue rumours for what has changed, and adapt the digest exchanges and the failure detection to it."""
         verdicts, is_poll = self.state.table.drain_verdicts(), self._record_poll(event, changes)
         source, rumour = _get_origin(event)
-        if changes or verdicts:
-            if rumour is None:  # A change that arrives as a rumour has probably reached the other members too.
-                self.schedule.record_difference()
-        elif not is_poll:
-            return []
-        if self.stopped:
+        has_changes = bool(changes or verdicts)
+        # A change that arrives as a rumour has probably reached the other members too.
+        if has_changes and rumour is None:
+            self.schedule.record_difference()
+        # The last poll changes nothing, but lets this node start to watch.
+        if self.stopped or not (has_changes or is_poll):
             return []
         if not isinstance(event, LeaveRequested):  # Its farewell is the rumour.
             skips_joins = is_poll or not self._may_watch()
@@ -312,22 +319,20 @@ class GossipEngine:
 
     def _record_poll(self, event: EngineEvent, changes: list[Event]) -> bool:
         """Return True if ``event`` answers a poll of this newcomer, and schedule the next one in that case."""
-        if not isinstance(event, ReplyReceived) or event.peer != self.schedule.polled_peer:
+        if not isinstance(event, ReplyReceived) or event.peer != self.catch_up.peer:
             return False
         if not isinstance(event.reply, GossipDigestAck):
             return False
-        has_new_members = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
-        has_news = has_new_members or event.reply.health_score >= OVERLOAD_SCORE or not self.schedule.is_introduced
-        self.schedule.record_poll_reply(has_news=has_news, deadline_fraction=event.deadline_fraction)
+        self.catch_up.record_ack(event.reply, changes, event.deadline_fraction)
         return True
 
     def _may_watch(self) -> bool:
         """Return False while this node is stopped, or joins together with many others, which changes the rings."""
         if self.stopped:
             return False
-        return self.schedule.polled_peer is None or (
-            self.state.table.local.verdict > 0 and not self.state.is_cluster_forming
-        )
+        if self.catch_up.peer is None:
+            return True
+        return self.state.table.local.verdict > 0 and not self.state.is_cluster_forming
 
     def _record_publishes(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -339,7 +344,7 @@ class GossipEngine:
             self._wake_at = math.inf
         due = self.rumours.due
         if not self.stopped:
-            due = min(due, self.detection.due, self.schedule.due, self.leadership.due, self.lifecycle.due)
+            due = min(due, self.detection.due, self.catch_up.due, self.leadership.due, self.lifecycle.due)
         if due >= self._wake_at:
             return []
         self._wake_at = due
@@ -364,7 +369,7 @@ class GossipEngine:
         effects: list[Effect] = [*self.local.tick()]
         effects += self._push_heartbeat()
         if paused_seconds > max(LOCAL_PAUSE_SECONDS, 2 * self.config.interval_ms / 1000):
-            text = f"this process was paused for {paused_seconds:.1f} s; convictions are temporarily suspended"
+            text = f"this process was paused for {paused_seconds:.1f} s; that time does not count against its peers"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         state.remove_expired()
         is_convicted = self.lifecycle.phase is Phase.ISOLATED and state.table.local.is_convicted
@@ -420,15 +425,17 @@ class GossipEngine:
 
     def _start(self, request: StartRequested) -> None:
         self.local.start(request.generation, request.values)
+        self.state.restore_departures(request.departures)
         self.lifecycle.start(request.alone_seconds)
         self.leadership.contact.record_reply(None)
-        self.schedule.start(next(iter(self.search.members_that_replied), None), self.search.targets.skipped)
+        self.catch_up.start(next(iter(self.search.members_that_replied), None))
+        self.schedule.silent_seeds = dict.fromkeys(self.search.targets.skipped)
         self._set_seeds(self.schedule.seeds)
         self._last_round_at = self.state.now.monotonic
 
     def _shut_down(self) -> list[Effect]:
         effects = self.detection.stop()
-        self.schedule.stop_polling()
+        self.catch_up.stop()
         if self.local.status not in SILENT_STATUSES:
             self.leadership.publish_job_runs()
             effects += self._commands.announce_end(f"{Status.SHUTDOWN},true", {})

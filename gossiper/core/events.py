@@ -190,6 +190,8 @@ class EndpointTrusted:
 class EndpointRestarted:
     """An endpoint started a new generation. ``EndpointAlive`` follows once it replies to a probe.
 
+    It is not alive until then, so no ``EndpointDead`` follows if it never replies.
+
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
         old: The last view of the previous generation.

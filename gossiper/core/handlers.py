@@ -25,6 +25,7 @@ from gossiper.core.effects import (
     SendReply,
     Warn,
 )
+from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.identity.local import LocalEndpoint
@@ -77,6 +78,7 @@ class MessageHandlers:
     _detection: FailureDetection
     _digests: DigestExchange
     _schedule: ExchangeSchedule
+    _catch_up: CatchUp
     _rumours: RumourQueue
     _user_events: UserEvents
     _contact: Contact
@@ -87,7 +89,7 @@ class MessageHandlers:
     def start_exchange(self, peer: str) -> Effect:
         """Return the effect that starts a digest exchange with ``peer``."""
         # A node that is catching up expects differences, so checksums would only cost it another round trip.
-        return Send(peer, self._digests.build_syn(ALL_BUCKETS if peer == self._schedule.polled_peer else NO_BUCKETS))
+        return Send(peer, self._digests.build_syn(ALL_BUCKETS if peer == self._catch_up.peer else NO_BUCKETS))
 
     def build_heartbeat(self, message_type: type[_Beat]) -> _Beat:
         """Return the latest heartbeat of this node as a message of the given type."""
@@ -132,10 +134,10 @@ class MessageHandlers:
             case Farewell(sender, state) | Removal(sender, state):
                 return [SendReply(Receipt(self._state.apply([state], sender.endpoint, solicited=False)))]
             case EchoRequest(_, generation):
-                self._record_probe(generation)
+                self._local.record_probe(generation)
                 return [SendReply(self.build_heartbeat(EchoReply))]
             case WatchRequest(_, generation):
-                self._record_probe(generation)
+                self._local.record_probe(generation)
                 self.is_watched = True
                 return [SendReply(self.build_heartbeat(Heartbeat))]
             case IndirectEchoRequest() | IndirectEchoAck() | Suspicion():
@@ -150,11 +152,6 @@ class MessageHandlers:
         if has_updates:
             self._schedule.record_difference()
         return effects
-
-    def _record_probe(self, generation: int) -> None:
-        if generation == self._local.generation:
-            self._local.record_probe()
-            self._lifecycle.was_reached = True
 
     def _record_contact(self, sender: Sender) -> None:
         """Have the sender of a message probed if it is not alive, so that one of its first contacts admits it."""
@@ -200,7 +197,7 @@ class MessageHandlers:
         if not ack.bucket_checksums:
             self._lifecycle.record_exchange(is_complete=not ack.deferred)
         # A late reply shows a slow peer or link, even if the peer's own timers are punctual.
-        delay_score = int(deadline_fraction * self._schedule.get_deadline_factor(peer) / SLOW_CALL_FRACTION)
+        delay_score = int(deadline_fraction * self._catch_up.get_deadline_factor(peer) / SLOW_CALL_FRACTION)
         score = max(ack.health_score, min(delay_score, HEALTH_SCORE_MAX))
         effects, has_updates = self._digests.handle_ack(peer, syn, ack, was_fast=not score)
         if has_updates:
@@ -208,7 +205,7 @@ class MessageHandlers:
         self._record_contact(ack.sender)
         member = self._state.table.get(ack.sender.endpoint, ack.sender.generation)
         if member is not None:
-            self._schedule.is_introduced |= member.acked_local_version > 0
+            self._catch_up.is_introduced |= member.acked_local_version > 0
             if member.is_alive and member.endpoint == peer:
                 self._state.peers.record_reply(member, score)
         return effects
@@ -220,10 +217,10 @@ class MessageHandlers:
         effects: list[Effect] = (
             [Count("gossiper_push_news_total", "", receipt.updated_count)] if receipt.updated_count else []
         )
-        for state in (push.state,) if isinstance(push, Farewell) else push.states:
+        for state in push.states:
             if state.endpoint == self._state.endpoint and state.from_version <= acked_version:
                 self._state.record_peer_knowledge(member, state.generation, state.states_version)
-                if not (self._schedule.is_introduced or acked_version or self._local.stopped):
+                if not (self._catch_up.is_introduced or acked_version or self._local.stopped):
                     effects.append(self.start_exchange(peer))
         return effects
 
@@ -259,8 +256,8 @@ class MessageHandlers:
                 self._probes.record_outcome(peer, request)
                 if (member := self._state.table.get(peer, generation)) is not None:
                     self._state.peers.record_probe_failure(member)
-            case GossipDigestSyn() if peer == self._schedule.polled_peer:
-                self._schedule.record_poll_failure(is_late=reason in {"deadline", "busy"})
+            case GossipDigestSyn() if peer == self._catch_up.peer:
+                self._catch_up.record_failure(reason)
         if isinstance(request, GossipDigestSyn | Push) and self._state.is_live_member(peer) and not self._local.stopped:
             self._schedule.record_difference()
         return effects

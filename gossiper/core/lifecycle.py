@@ -14,6 +14,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Final
 
+from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
 
@@ -79,15 +80,13 @@ class Lifecycle:
 
     Attributes:
         phase: The current phase.
-        was_reached: Whether a peer has ever reached this node at its advertised endpoint.
         due: The monotonic time at which the phase may change by itself.
     """
 
-    def __init__(self, state: ClusterState) -> None:
+    def __init__(self, state: ClusterState, local: LocalEndpoint) -> None:
         self.phase = Phase.SEARCHING
-        self.was_reached = False
         self.due = math.inf
-        self._state = state
+        self._state, self._local = state, local
         self._search_until = math.inf
         self._sync_until = math.inf
         """The time from which this node no longer waits for states."""
@@ -99,6 +98,11 @@ class Lifecycle:
     def is_starting(self) -> bool:
         """Whether this node is still in generation 0."""
         return self.phase is Phase.SEARCHING or self.phase is Phase.CHECKING
+
+    @property
+    def was_reached(self) -> bool:
+        """Whether a peer has reached the current generation at its advertised endpoint. A verdict implies that."""
+        return self._local.was_probed or self._state.table.local.verdict > 0
 
     @property
     def is_reachable(self) -> bool:
@@ -137,7 +141,6 @@ class Lifecycle:
         """Make the transitions that follow from the view and the time."""
         local, has_peers = self._state.table.local, bool(self._state.peers.live)
         self.due = math.inf
-        self.was_reached |= local.is_admitted
         if has_peers and (local.is_convicted or not self.was_reached):
             seconds = self._wait(REFUTATION_INTERVALS if local.is_convicted else UNREACHED_INTERVALS)
             self._unreachable_at = min(self._unreachable_at, self._state.now.monotonic + seconds)

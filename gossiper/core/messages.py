@@ -353,6 +353,11 @@ class Farewell:
     state: EndpointState
     receiver: str = ""
 
+    @property
+    def states(self) -> tuple[EndpointState, ...]:
+        """The state, in the form in which the other pushes carry theirs."""
+        return (self.state,)
+
 
 @dataclass(frozen=True, slots=True)
 class Removal:

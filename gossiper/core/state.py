@@ -63,6 +63,7 @@ class ClusterState:
         interval_ms: The gossip interval of this node.
         now: The current time.
         neighbor_count: The number of peers that this node calls.
+        has_verdicts: Whether members are admitted and convicted for the whole cluster.
         forget_seconds: The time after which a member that is down is forgotten.
         networks: The networks outside which endpoints are rejected.
 
@@ -81,13 +82,14 @@ class ClusterState:
         now: Now,
         *,
         neighbor_count: int,
+        has_verdicts: bool = True,
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
     ) -> None:
         self.sender = sender
         self.endpoint, self.cluster_name = sender.endpoint, sender.cluster_name
         local = Member(sender.endpoint, 0, interval_ms, now.monotonic)
-        self.table = EndpointTable(local, now, has_verdicts=sender.failure_detection == "monitors")
+        self.table = EndpointTable(local, now, has_verdicts=has_verdicts)
         self.overlay = Overlay(self.table, neighbor_count)
         self.quarantine = Quarantine()
         self.saved_peers = SavedPeers()
@@ -388,6 +390,13 @@ class ClusterState:
         for peer in new_peers:
             if peer.endpoint not in self.table:
                 self._add_address(peer.endpoint, peer.host_id)
+
+    def restore_departures(self, states: Iterable[EndpointState]) -> None:
+        """Add the members that had left or were removed in an earlier run, so that they cannot return."""
+        for state in states:
+            if state.endpoint != self.endpoint and not self._find_invalidity(state):
+                self.apply([state], self.endpoint)
+        self.table.drain_events()  # They are not news.
 
     def _add_address(self, endpoint: str, host_id: str) -> None:
         member = Member(endpoint, 0, 0, self.now.monotonic)

@@ -59,7 +59,7 @@ class GossiperBase:
     def failure(self) -> str | None:
         """The reason why the gossiper stopped unexpectedly, or None if it has not.
 
-        For example, a gossiper stops when it is removed from the cluster, or when another node has its host id.
+        For example, a gossiper stops when a node that started later has its host id.
         """
         return self._runner.failure
 
@@ -239,8 +239,7 @@ class GossiperBase:
             serving: True considers only members that are serving, and False only the others. See :meth:`set_health`.
 
         Returns:
-            The owner, or None if no member matches, gossip is disabled, or this node has just started and has not yet
-            received the states of the other members.
+            The owner, or None if no member matches or gossip is disabled.
 
         Raises:
             NotRunningError: The gossiper has not been started.

@@ -359,13 +359,9 @@ def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]
     return tuple(_decode_peer(state) for state in states if not _has_departed(state))
 
 
-def restore_departed_members(engine: GossipEngine, states: Iterable[EndpointState]) -> None:
-    """Load the departed members from ``states`` into ``engine``, so that it rejects them until their entries expire."""
-    local_endpoint = engine.config.endpoint
-    departed_states = [state for state in states if _has_departed(state) and state.endpoint != local_endpoint]
-    engine.state.apply(departed_states, local_endpoint)
-    engine.state.table.drain_events()
-    engine.state.rejected.clear()  # an entry that expired on disk is not invalid input from a peer
+def select_departures(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
+    """Return those of the saved ``states`` whose members have left or been removed."""
+    return tuple(filter(_has_departed, states))
 
 
 def _has_departed(state: EndpointState) -> bool:

@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
@@ -71,7 +72,7 @@ from gossiper.member.persistence import (
     affects_saved_peers,
     collect_peer_states,
     decode_saved_peers,
-    restore_departed_members,
+    select_departures,
 )
 from gossiper.member.reports import log_event
 from gossiper.member.startup import (
@@ -319,11 +320,10 @@ class ProtocolRunner:
         if isinstance(outcome, JoinError):
             raise outcome
         request, result = await prepare_start(config, engine, outcome, identity, self.files)
-        self._handle(request)
-        restore_departed_members(engine, saved_states)
+        self._handle(replace(request, departures=select_departures(saved_states)))
         self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
-        if engine.schedule.is_introduced:
+        if engine.catch_up.is_introduced:
             logger.info("alone endpoint=%s: starting a new cluster", endpoint)
         logger.info("started endpoint=%s generation=%d host_id=%s", endpoint, engine.generation, result.host_id)
 
@@ -551,7 +551,7 @@ class ProtocolRunner:
                 self._apply_effect(effect)
         if engine.search.outcome is not None:
             self._search_done.set()
-        if engine.schedule.is_introduced and engine.lifecycle.is_reachable:
+        if engine.catch_up.is_introduced and engine.lifecycle.is_reachable:
             self._introduction_done.set()
         return reply
 

@@ -41,6 +41,7 @@ from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairSer
 from antientropy.repair.rpc.transport import METHODS
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.errors import CONNECTION_REFUSED, TransportError
+from peerkit.logs import LogLimiter
 from peerkit.rpc.channels import new_server
 from peerkit.tls.secret import MEMBER_NAME
 
@@ -115,7 +116,10 @@ async def test_server_with_the_certificate_of_another_host_is_not_called(world: 
     assert "mismatch" in await ping(world.make_channels(world.make_tls()), peer.endpoint)
 
 
-async def test_connection_failures_are_explained(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_connection_failures_are_explained(
+    world: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peerkit.tls.preflight._log_limiter", LogLimiter())  # An earlier test may have used the port.
     channels, other = world.make_channels(world.make_tls()), world.make_other()
     distrustful = world.issue()
     (distrustful / "ca.crt").write_bytes((other.directory / "ca.crt").read_bytes())

@@ -76,7 +76,7 @@ class ScriptedNode:
     ) -> None:
         cluster = Cluster(0, failure_detection=failure_detection)
         self.engine = cluster.add(LOCAL, generation=GENERATION, **{"seeds": (), **settings})
-        self.engine.schedule.polled_peer = polled_peer
+        self.engine.catch_up.peer = polled_peer
         self.state, self.table = self.engine.state, self.engine.state.table
         self.peers = list_peers(size)
         self.seconds = 0.0

@@ -76,7 +76,9 @@ class StateDriver:
 
     def __init__(self, *, failure_detection: str = "monitors", **options: Any) -> None:
         sender = Sender("shop", PROTOCOL_VERSION, LOCAL, 0, failure_detection=failure_detection)
-        self.state = ClusterState(sender, 1000, START, neighbor_count=4, **options)
+        self.state = ClusterState(
+            sender, 1000, START, neighbor_count=4, has_verdicts=failure_detection == "monitors", **options
+        )
         self.table = self.state.table
         self.state.start_generation(GENERATION)
 

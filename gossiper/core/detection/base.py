@@ -38,7 +38,11 @@ class FailureDetection(ABC):
 
     name: ClassVar[str]
     """The value of the setting ``failure_detection``."""
-    needs_every_round: ClassVar[bool] = False
+    neighbor_count: ClassVar[int]
+    """The number of peers that a node calls."""
+    has_verdicts: ClassVar[bool]
+    """Whether members are admitted and convicted for the whole cluster, and not by each node for itself."""
+    needs_every_round: ClassVar[bool]
     """Whether digests must be exchanged in every round, even while nothing differs."""
 
     base_timeout_seconds: float

@@ -43,6 +43,8 @@ class GossipedHeartbeats(FailureDetection):
     """Marks a member down when the heartbeats that gossip delivers have stopped for too long."""
 
     name = "heartbeats"
+    neighbor_count = HEARTBEAT_PARTNERS
+    has_verdicts = False
     needs_every_round = True
 
     def __init__(self, state: ClusterState, probes: Probes, *, phi_threshold: float) -> None:
@@ -52,7 +54,7 @@ class GossipedHeartbeats(FailureDetection):
         self._pause_seconds = min(LOCAL_PAUSE_SECONDS, LOCAL_PAUSE_INTERVALS_MAX * self._interval_seconds)
         self._round_at = state.now.monotonic
         self._grace_until = -math.inf
-        self._roster: tuple[tuple[int, Buckets], list[Member], int] | None = None
+        self._order: tuple[tuple[int, Buckets], list[Member], int] | None = None
         """The last result of ``_list_unlisted``, after the table's checksum and the buckets for which it holds."""
         self.base_timeout_seconds = self._create_detector().timeout_seconds
         state.on_heartbeat = self._record_arrival
@@ -125,13 +127,13 @@ class GossipedHeartbeats(FailureDetection):
         """Return the members outside ``listed`` that send heartbeats, in the order of the column, and its checksum."""
         table = self._state.table
         key = (table.checksum, listed)
-        if self._roster is None or self._roster[0] != key:
+        if self._order is None or self._order[0] != key:
             members = [member for member in table.list_gossiped(listed.invert()) if not member.is_stopped]
             members.sort(key=attrgetter("endpoint"))
             names = " ".join([member.endpoint for member in members]).encode()
             generations = struct.pack(f"<{len(members)}Q", *[member.generation for member in members])
-            self._roster = key, members, xxh3_64_intdigest(names + generations)
-        return self._roster[1:]
+            self._order = key, members, xxh3_64_intdigest(names + generations)
+        return self._order[1:]
 
 
 def _predict(member: Member, as_of_ms: int) -> int:

@@ -30,7 +30,7 @@ from gossiper.limits import OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 #: The number of monitors that must agree on a conviction. One broken link then neither causes nor prevents it.
 VOTES_REQUIRED: Final = 3
 #: The delay before a failed probe is repeated, and the time that a first probe gets before other nodes are asked.
-RETRY_INTERVALS: Final = 0.25
+PROBE_RETRY_INTERVALS: Final = 0.25
 #: The fraction of the suspicion timeout for which a node must have probed before it votes. The rest of the silence may
 #: have been observed by the node that asked. No indirect probe is requested after a shorter silence.
 OWN_SILENCE_FRACTION: Final = 1 / 3
@@ -85,7 +85,7 @@ class Investigator:
         if reason == CONNECTION_REFUSED:  # Only a new connection can be refused.
             investigation.reconnected_at = min(investigation.reconnected_at, now)
         if is_suspect or reason != CONNECTION_REFUSED:
-            intervals = 1.0 if is_suspect else RETRY_INTERVALS
+            intervals = 1.0 if is_suspect else PROBE_RETRY_INTERVALS
             investigation.probe_at = now + intervals * self._interval_seconds * self._timeouts.health.multiplier
             return
         investigation.refused_since = min(investigation.refused_since, now)
@@ -167,7 +167,7 @@ class Investigator:
 
     def _is_time_to_ask(self, member: Member, investigation: Investigation) -> bool:
         timeouts = self._timeouts
-        if not timeouts.has_lasted(investigation.probing_since, RETRY_INTERVALS * self._interval_seconds):
+        if not timeouts.has_lasted(investigation.probing_since, PROBE_RETRY_INTERVALS * self._interval_seconds):
             return False
         return timeouts.has_lasted(investigation.silent_since, OWN_SILENCE_FRACTION * timeouts.get_timeout(member))
 
@@ -244,7 +244,7 @@ class Investigator:
             return [self._probes.send(member)]
         investigation.probing_since = now
         silent_seconds = SILENT_FRACTION * self._timeouts.late_seconds
-        self._timeouts.wake_in(min(RETRY_INTERVALS * self._interval_seconds, silent_seconds))
+        self._timeouts.wake_in(min(PROBE_RETRY_INTERVALS * self._interval_seconds, silent_seconds))
         # Most members have no connection worth trying. Two probes for each would double the time after a mass failure.
         if now - member.replied_at > self._timeouts.memory_seconds:
             return self._probe_over_new_connection(member, investigation)

@@ -34,6 +34,7 @@ from gossiper.core.detection.investigator import Investigator, count_required_vo
 from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX, Probes
 from gossiper.core.detection.timeouts import Timeouts
 from gossiper.core.detection.watches import Watch
+from gossiper.core.dissemination.rumours import FANOUT
 from gossiper.core.effects import (
     Effect,
     EngineEvent,
@@ -81,6 +82,9 @@ class Monitors(FailureDetection):
     """
 
     name = "monitors"
+    neighbor_count = FANOUT
+    has_verdicts = True
+    needs_every_round = False
 
     def __init__(
         self, state: ClusterState, probes: Probes, timeouts: Timeouts, rng: Random, may_watch: Callable[[], bool]

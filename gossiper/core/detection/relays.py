@@ -63,7 +63,8 @@ class Relays:
         if now - self._searched_at < self._memory_seconds:
             return []
         self._searched_at = now
-        if sum(not other.is_stopped for other in state.table) - 1 > SCOUTS_MAX:
+        recent_losses = [other for other in state.peers.absent if now - other.down_at < self._memory_seconds]
+        if len(state.table) - len(state.peers.absent) - 1 + len(recent_losses) > SCOUTS_MAX:
             return []
         scouts = [peer.endpoint for peer in state.peers.live if peer not in state.overlay.silent]
         state.peers.investigations[member].scouts = frozenset(scouts)

@@ -14,7 +14,7 @@ from gossiper.core.member import Member
 from gossiper.core.state import ClusterState
 
 #: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
-LATE_INTERVALS: Final = 1.25
+LATE_HEARTBEAT_INTERVALS: Final = 1.25
 LATE_FRACTION: Final = 1 / 2
 #: The number of intervals for which a request for an indirect probe or a vote is valid. Both are repeated.
 VALID_INTERVALS: Final = 3
@@ -44,7 +44,7 @@ class Timeouts:
         self.watch: Watch | None = None
         self.regular_detector = self.create_detector()
         self.base_seconds = self.regular_detector.timeout_seconds
-        self.late_seconds = max(LATE_INTERVALS * self._interval_seconds, LATE_FRACTION * self.base_seconds)
+        self.late_seconds = max(LATE_HEARTBEAT_INTERVALS * self._interval_seconds, LATE_FRACTION * self.base_seconds)
         self.memory_seconds = MEMORY_TIMEOUTS * self.base_seconds
 
     def create_detector(self) -> PhiAccrualFailureDetector:
@@ -91,7 +91,7 @@ class Timeouts:
             second_highest_score=heapq.nlargest(2, [0, 0, *scores])[1],
             is_crowded=was_anyone_slow and state.is_cluster_forming,
             is_seed=member.endpoint in state.seeds,
-            is_running=member.running_at > investigation.probing_since or (watch is not None and watch.is_renewing),
+            shows_life=member.running_at > investigation.probing_since or (watch is not None and watch.is_renewing),
         )
         return self._get_phi_timeout(member) * compute_timeout_factor(evidence)
 

@@ -233,7 +233,8 @@ class RumourQueue:
         hops, states = (0, ()) if received is None else (received.hops, received.states)
         entries, observers = self._describe_events(events, source, states)
         if len(entries) > CATCH_UP_THRESHOLD and not hops:
-            return
+            # The others have all this already, except for a conviction that this node has just made.
+            entries, verdicts = {}, [member for member in verdicts if observers.get(member.endpoint)]
         for member in verdicts:
             entry = _describe_verdict(member, observers.get(member.endpoint, ()))
             # Votes and admissions of this node are new to the peer whose message led to them.
@@ -347,7 +348,7 @@ class RumourQueue:
         return [(subject, self._entries[subject]) for subject in subjects if subject in self._entries]
 
     def _find_local_version(self, push: Push) -> tuple[int, int]:
-        for state in (push.state,) if isinstance(push, Farewell) else push.states:
+        for state in push.states:
             if state.endpoint == self._state.endpoint:
                 return state.generation, state.states_version
         return 0, 0
@@ -433,10 +434,10 @@ class RumourQueue:
         """Return those of the due ``entries`` that fit into one message, and remove all that are not repeated."""
         # A flood of events or joins must not displace a verdict.
         subjects = sorted(entries, key=lambda subject: (entries[subject].is_repeated, entries[subject].is_join))
-        for position, subject in enumerate(subjects):
-            if not entries[subject].is_repeated:
-                self._remove(subject)
-                self._dropped_count += position >= BATCH_ENTRIES_MAX
+        single_subjects = [subject for subject in subjects if not entries[subject].is_repeated]
+        for subject in single_subjects:
+            self._remove(subject)
+        self._dropped_count += len(single_subjects[BATCH_ENTRIES_MAX:])
         return {subject: entries[subject] for subject in subjects[:BATCH_ENTRIES_MAX]}
 
     def _postpone_next_batch(self, *, has_joins: bool) -> None:

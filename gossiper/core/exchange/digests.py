@@ -180,7 +180,8 @@ class DigestExchange:
 
     def _request_generation(self, digest: GossipDigest, differences: _Differences) -> None:
         if digest.generation > self._table.generation_max:
-            differences.future_count += digest.endpoint != self._state.endpoint
+            if digest.endpoint != self._state.endpoint:
+                differences.future_count += 1
         elif not self._state.quarantine.is_rejected(digest.endpoint, digest.generation, self._table.now.monotonic):
             differences.requests.append(GossipDigest(digest.endpoint, digest.generation))
 

@@ -177,9 +177,15 @@ class LocalEndpoint:
 
     # -- claims about this node --------------------------------------------------------------------------------------
 
-    def record_probe(self) -> None:
-        """Record that a peer's probe for the current generation has reached this node at its advertised endpoint."""
-        self._probed_generation = self.generation
+    def record_probe(self, generation: int) -> None:
+        """Record that a peer's probe for ``generation`` has reached this node at its advertised endpoint."""
+        if generation == self.generation:
+            self._probed_generation = generation
+
+    @property
+    def was_probed(self) -> bool:
+        """Whether a probe has reached the current generation. That one reached an earlier generation proves nothing."""
+        return self._probed_generation == self.generation
 
     def handle_claims(self) -> list[Effect]:
         """Resolve peers' conflicting claims about this node by starting a higher generation or by stopping."""
@@ -215,7 +221,7 @@ class LocalEndpoint:
         """Handle a peer's claim about this endpoint in the current generation or a later one."""
         local_host_id = self._state.table.local.host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
-        if host_id not in {None, local_host_id} and self._probed_generation != self.generation:
+        if host_id not in {None, local_host_id} and not self.was_probed:
             # Two nodes advertise the same address, and peers do not reach this one there.
             if claim.generation == self.generation and local_host_id > str(host_id):
                 return self._stop(

@@ -72,7 +72,7 @@ class SlownessEvidence:
     is_crowded: bool
     """Whether many members have just started, and any of them or this node has been slow."""
     is_seed: bool
-    is_running: bool
+    shows_life: bool
     """Whether the member has sent something since the probing began."""
 
 
@@ -90,7 +90,7 @@ def compute_timeout_factor(evidence: SlownessEvidence) -> float:
     factors = [compute_multiplier(score)]
     if evidence.is_crowded and evidence.is_seed:
         factors.append(CROWDED_SEED_TIMEOUT_FACTOR)
-    if evidence.is_running:
+    if evidence.shows_life:
         factors += [2 * compute_multiplier(score), RUNNING_TIMEOUT_FACTOR]
     return max(factors)
 

@@ -16,7 +16,7 @@ Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final
@@ -72,7 +72,7 @@ class Action(Enum):
 _State: Final = LivenessState
 #: The next state and the action, by state and trigger. A trigger that is not listed has no effect. Every generation
 #: starts as UNKNOWN, and an endpoint of which only the address is known as DOWN.
-TRANSITIONS: Final = MappingProxyType(
+TRANSITIONS: Final[Mapping[tuple[LivenessState, Trigger], tuple[LivenessState, Action]]] = MappingProxyType(
     {
         (_State.UNKNOWN, Trigger.REPLY): (_State.UP, Action.ADMIT),
         (_State.UNKNOWN, Trigger.ADMISSION): (_State.UP, Action.NONE),

@@ -13,7 +13,8 @@ from engine_cluster import Cluster, make_monitored_cluster
 from scripted_peers import GENERATION, ScriptedNode, build_sender, build_state, list_peers
 
 from gossiper.core.effects import Publish, Warn
-from gossiper.core.exchange.schedule import ACTIVE_ROUNDS, IDLE_ROUNDS, POLLS_MAX, QUIET_POLLS
+from gossiper.core.exchange.catch_up import POLLS_MAX, QUIET_POLLS
+from gossiper.core.exchange.schedule import ACTIVE_ROUNDS, IDLE_ROUNDS
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
     EchoRequest,

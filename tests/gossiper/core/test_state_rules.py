@@ -652,8 +652,8 @@ def test_a_departed_generation_expires_and_never_returns(node: StateDriver) -> N
         ("", True, 1000, 30),
         ("", True, 500, 30),
         ("", True, 2000, 60),
+        ("", False, 1000, 30),
         ("BOOT", True, 1000, 300),
-        ("NORMAL", False, 1000, 300),
     ],
 )
 def test_a_silent_non_member_is_forgotten_and_quarantined(
@@ -714,11 +714,6 @@ def test_a_restored_address_expires_without_an_event(forget_seconds: int, second
     assert node.state.saved_peers.all() == []
     assert_forgotten_after(node, seconds - 10)
     assert node.table.drain_events() == []
-
-
-def test_silence_of_an_unconfirmed_stopped_endpoint_starts_at_discovery(node: StateDriver) -> None:
-    node.apply(A, {"STATUS": SHUTDOWN})
-    assert_forgotten_after(node, 300)
 
 
 def test_a_confirmed_endpoint_with_a_partial_state_is_forgotten(node: StateDriver) -> None:

@@ -261,3 +261,30 @@ async def test_quick_restarts_do_not_warn_about_the_clock(cluster: Members, capl
         await cluster.stop(script)
         script = await cluster.restart(script)
     assert not [message for message in caplog.messages if "clock" in message]
+
+
+@cluster_of(4)
+async def test_unreachable_member_does_not_become_ready_through_a_new_generation(cluster: Members) -> None:
+    node = cluster.nodes[-1]
+    cluster.block_calls_to(node.endpoint)
+    await node.disable_gossip()
+    await node.enable_gossip()
+    await asyncio.sleep(60)
+    assert node.not_ready_reason()
+    assert not any(owner.is_local for owner in map(node.owner, map(str, range(100))) if owner)
+
+
+@cluster_of(2)
+@pytest.mark.parametrize("status", ["BOOT", "NORMAL"])
+async def test_member_that_died_early_is_not_forgotten_and_learned_again(cluster: Members, status: str) -> None:
+    observer = cluster.nodes[0]
+    if status == "NORMAL":  # Nobody ever confirms this one.
+        cluster.block_calls_to("10.0.0.8:7000")
+    node = await cluster.start_node("10.0.0.8:7000", initial_status=status)
+    await asyncio.sleep(10)
+    await cluster.kill(node)
+    await asyncio.sleep(150)
+    newcomer = await cluster.start_node()
+    await asyncio.sleep(600)
+    assert cluster.get_events(observer, node).count("joined") == 1
+    assert [peer.member(node.endpoint) is None for peer in (observer, newcomer)] == [status == "BOOT"] * 2

@@ -106,7 +106,7 @@ async def test_single_newcomer_watches_its_successor_without_waiting_for_its_pol
     await asyncio.sleep(61)
     newcomer = await cluster.start_node()
     await asyncio.sleep(0.2)
-    assert newcomer._runner.engine.schedule.polled_peer is not None
+    assert newcomer._runner.engine.catch_up.peer is not None
     detection = newcomer._runner.engine.detection
     assert isinstance(detection, Monitors)
     assert detection._timeouts.watch is not None

@@ -1,0 +1,105 @@
+"""How a node that has just joined keeps up with the members that join at the same time.
+
+It polls the member through which it joined, one request at a time and with growing delays, until no more members
+appear. That replaces a flood of rumours for each of many members that start together. If that member is slow, it polls
+a neighbor instead, so that the load spreads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from random import Random
+from typing import Final
+
+from gossiper.core.events import EndpointAlive, EndpointJoined, Event
+from gossiper.core.liveness.local_health import OVERLOAD_SCORE
+from gossiper.core.messages import GossipDigestAck
+from gossiper.core.state import ClusterState
+
+#: The delay of the next poll, in intervals. It grows with the cluster, so that the load of a seed is bounded.
+POLL_INTERVALS_MIN: Final = 0.2
+POLL_INTERVALS_PER_MEMBER: Final = 0.015
+POLL_INTERVALS_MAX: Final = 5
+#: A newcomer stops polling after this many polls in a row without a new member, or after this many polls in total.
+QUIET_POLLS: Final = 2
+POLLS_MAX: Final = 16
+#: The factor that extends the deadlines of a newcomer's calls. A seed that hundreds of nodes call answers late, and
+#: would only get slower if they gave up and asked again.
+POLL_DEADLINE_FACTOR: Final = 5.0
+#: The fraction of that deadline after which a newcomer turns to another member.
+SLOW_POLL_FRACTION: Final = 0.2
+
+
+class CatchUp:
+    """The polls of a newcomer. The engine calls :meth:`poll` in the first round, and then at the time ``due``.
+
+    Attributes:
+        peer: The member that is polled, or None if this node has caught up or has started the cluster.
+        is_introduced: Whether a member has received this node's state, and has afterward reported the members that it
+            knows. Of two nodes that join through the same member, one then knows the other, even if it stops at once.
+    """
+
+    def __init__(self, state: ClusterState, rng: Random) -> None:
+        self.due = math.inf
+        self.peer: str | None = None
+        self.is_introduced = True
+        self._state, self._rng = state, rng
+        self._next_peer: str | None = None
+        self._poll_count = 0
+        self._quiet_poll_count = 0
+
+    def start(self, peer: str | None) -> None:
+        """Begin with the member that replied first during the search, if there is one."""
+        self.peer, self.is_introduced = peer, peer is None
+
+    def stop(self) -> None:
+        """Leave further updates to the rounds."""
+        self.peer, self._next_peer, self.due = None, None, math.inf
+
+    @property
+    def awaits_first_poll(self) -> bool:
+        """Whether this node has joined through a member, but has not polled it yet."""
+        return self.peer is not None and not self._poll_count
+
+    def poll(self) -> list[str]:
+        """Return the peer to poll now, if there is one."""
+        self.due = math.inf
+        self._poll_count += 1
+        self.peer, self._next_peer = self._next_peer or self.peer, None
+        return [] if self.peer is None else [self.peer]
+
+    def get_deadline_factor(self, peer: str) -> float:
+        """Return the factor that extends the configured deadline of a call to ``peer``."""
+        return POLL_DEADLINE_FACTOR if peer == self.peer else 1.0
+
+    def record_ack(self, ack: GossipDigestAck, changes: Iterable[Event], deadline_fraction: float) -> None:
+        """Schedule the next poll after an ACK from ``peer``, which has caused ``changes``, or stop polling."""
+        has_new_members = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
+        has_news = has_new_members or ack.health_score >= OVERLOAD_SCORE or not self.is_introduced
+        self._schedule_poll(deadline_fraction, has_news=has_news)
+
+    def record_failure(self, reason: str) -> None:
+        """Stop polling, unless the peer may only be slow. A late poll counts as one without news."""
+        if reason in {"deadline", "busy"}:
+            self._schedule_poll(1.0, has_news=False)
+        else:
+            self.stop()
+
+    def _schedule_poll(self, deadline_fraction: float, *, has_news: bool) -> None:
+        if has_news:
+            self._quiet_poll_count = 0
+        if self.due < math.inf:  # The ACK belongs to a follow-up of the last poll.
+            return
+        if not has_news:
+            self._quiet_poll_count += 1
+        if self._quiet_poll_count >= QUIET_POLLS or self._poll_count >= POLLS_MAX:
+            self.stop()
+            return
+        state = self._state
+        if deadline_fraction > SLOW_POLL_FRACTION:
+            self._next_peer = next((peer for peer in state.overlay.neighbors if peer != self.peer), None)
+        intervals = max(POLL_INTERVALS_MIN, POLL_INTERVALS_PER_MEMBER * len(state.table)) * (1 + self._quiet_poll_count)
+        intervals += deadline_fraction * POLL_DEADLINE_FACTOR * 2  # about as long as the reply took
+        seconds = min(intervals, POLL_INTERVALS_MAX) * state.table.local.interval_seconds
+        self.due = state.now.monotonic + seconds * self._rng.uniform(0.5, 1.5)
