@@ -51,6 +51,7 @@ class ApplicationState(StrEnum):
     NET_VERSION = "NET_VERSION"
     REMOVED_BY = "REMOVED_BY"
     REPLACES = "REPLACES"
+    REJOINED = "REJOINED"
     HEALTH = "HEALTH"
     LEADERSHIP = "LEADERSHIP"
     JOB_RUNS = "JOB_RUNS"
@@ -65,6 +66,7 @@ MANAGED_KEYS: Final = frozenset(
         ApplicationState.NET_VERSION,
         ApplicationState.REMOVED_BY,
         ApplicationState.REPLACES,
+        ApplicationState.REJOINED,
         ApplicationState.HEALTH,
         ApplicationState.LEADERSHIP,
         ApplicationState.JOB_RUNS,

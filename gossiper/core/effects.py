@@ -105,7 +105,7 @@ class StartRequested:
     values: Mapping[str, str | None]
     alone_seconds: float = 0.0
     """How long a node that has found no member keeps searching before it leads alone."""
-    departures: tuple[EndpointState, ...] = ()
+    gone_states: tuple[EndpointState, ...] = ()
     """The saved states of the members that had left or were removed in an earlier run."""
 
 

@@ -31,6 +31,7 @@ from gossiper.core.application_states import (
     Status,
 )
 from gossiper.core.commands import Commands
+from gossiper.core.departures import Departure
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.detection.heartbeats import LOCAL_PAUSE_SECONDS, GossipedHeartbeats
 from gossiper.core.detection.monitors import Monitors
@@ -84,6 +85,7 @@ from gossiper.core.messages import (
     STARTUP_GENERATION,
     GossipDigestAck,
     Heartbeat,
+    Removal,
     Rumour,
     Sender,
 )
@@ -112,6 +114,7 @@ class EngineConfig:
     join: JoinRequest = field(default_factory=JoinRequest)
     saved_peers: tuple[SavedPeer, ...] = ()
     """The peers that an earlier run has saved on disk."""
+    saved_departures: tuple[Departure, ...] = ()
     min_members: int = 1
     forget_seconds: float = math.inf
     quiet_keys: tuple[str, ...] = ()
@@ -144,6 +147,7 @@ class GossipEngine:
             has_verdicts=method.has_verdicts,
             forget_seconds=config.forget_seconds,
             networks=Networks(config.allowed_networks),
+            departures=config.saved_departures,
         )
         self.health = health = LocalHealth(interval_seconds)
         self._probes = Probes(self.state, rng)
@@ -383,7 +387,19 @@ class GossipEngine:
         is_in_doubt = paused_seconds > self.detection.base_timeout_seconds / 2 or is_convicted
         if is_in_doubt or self.state.overlay.silent:
             self.schedule.record_difference()
-        return [*effects, *self._start_exchanges(), Count("gossiper_rounds_total")]
+        return [*effects, *self._start_exchanges(), *self._enforce_departures(), Count("gossiper_rounds_total")]
+
+    def _enforce_departures(self) -> list[Effect]:
+        """Tell each peer that has returned without rejoining, and leave if this node has (see ``departures``)."""
+        effects: list[Effect] = []
+        for member, departure in self.state.hosts.list_returned():
+            if member is self.state.table.local:
+                farewells = self._commands.handle(LeaveRequested())
+                return [*farewells, *self._shut_down(), *self.local.stop(departure.format_error())]
+            text = f"{member.endpoint} {departure.description}, but has returned without rejoin; asking it to leave"
+            notice = Removal(self.state.sender, departure.build_notice(member))
+            effects += [Send(member.endpoint, notice), Warn(f"returned {member.endpoint}", text)]
+        return effects
 
     def _push_heartbeat(self) -> list[Effect]:
         return [SendHeartbeat(self._handlers.build_heartbeat(Heartbeat))] if self._handlers.is_watched else []
@@ -425,7 +441,7 @@ class GossipEngine:
 
     def _start(self, request: StartRequested) -> None:
         self.local.start(request.generation, request.values)
-        self.state.restore_departures(request.departures)
+        self.state.restore_gone_members(request.gone_states)
         self.lifecycle.start(request.alone_seconds)
         self.leadership.contact.record_reply(None)
         self.catch_up.start(next(iter(self.search.members_that_replied), None))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gossiper.core.application_states import JOINED_STATUSES, ApplicationState, parse_replaces
+from gossiper.core.departures import Departure, Departures, parse_rejoined
 from gossiper.core.events import EndpointReplaced
 from gossiper.core.member import Member
 from gossiper.core.messages import Liveness
@@ -22,15 +23,22 @@ class HostIds:
     Args:
         table: The members.
         saved_peers: The members that are known only from an earlier run.
+        departures: The host ids that have departed. This class adds those that members announce.
         drop: A function that removes a member, and quarantines its generation until the given monotonic time.
 
     Attributes:
         winner: The live endpoint that has won the local node's host id, or None.
     """
 
-    def __init__(self, table: EndpointTable, saved_peers: SavedPeers, drop: Callable[[Member, float], None]) -> None:
+    def __init__(
+        self,
+        table: EndpointTable,
+        saved_peers: SavedPeers,
+        departures: Departures,
+        drop: Callable[[Member, float], None],
+    ) -> None:
         self.winner: str | None = None
-        self._table, self._saved_peers, self._drop = table, saved_peers, drop
+        self._table, self._saved_peers, self._departures, self._drop = table, saved_peers, departures, drop
         self._owners: dict[str, Member] = {}
         self._replacements: dict[Member, None] = {}
         """The members that publish REPLACES."""
@@ -47,6 +55,17 @@ class HostIds:
     def _find_owner(self, host_id: str) -> Member | None:
         member = self._owners.get(host_id)
         return member if member is not None and member.host_id == host_id else None
+
+    def list_returned(self) -> list[tuple[Member, Departure]]:
+        """Return the live members that run a generation after their departure, although they have not rejoined."""
+        returned = []
+        for departure in self._departures.all():
+            member = self._find_owner(departure.host_id)
+            if member is None or member.is_stopped or not member.is_alive or member.generation <= departure.generation:
+                continue
+            if self._departures.find(departure.host_id, parse_rejoined(member.get(ApplicationState.REJOINED))):
+                returned.append((member, departure))
+        return returned
 
     def expand(self, prefix: str) -> str:
         """Return the known host id that starts with ``prefix``, or ``prefix`` itself if none does.
@@ -83,6 +102,7 @@ class HostIds:
         if not member.generation:
             self._addresses.setdefault(member.host_id or "", {})[member] = None
             return
+        self._departures.record_status(member, self._table.now.wall)
         if ApplicationState.REPLACES in member.values:
             self._replacements[member] = None
         if member.host_id is not None:
@@ -112,6 +132,7 @@ class HostIds:
         """Drop each dead member that is listed in the REPLACES value of ``replacement``."""
         local = self._table.local
         for host_id, generation in parse_replaces(replacement.get(ApplicationState.REPLACES)):
+            self._departures.record_replacement(host_id, generation, replacement.endpoint, self._table.now.wall)
             self._drop_addresses(host_id, generation)
             old = self._find_owner(host_id)
             if old is None or old in (replacement, local) or old.generation > generation:

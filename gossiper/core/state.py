@@ -27,6 +27,7 @@ from dataclasses import replace
 from typing import Final
 
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState, Status, parse_expiry_ms, parse_status
+from gossiper.core.departures import Departure, Departures
 from gossiper.core.endpoints import Networks
 from gossiper.core.events import (
     EndpointDead,
@@ -66,6 +67,7 @@ class ClusterState:
         has_verdicts: Whether members are admitted and convicted for the whole cluster.
         forget_seconds: The time after which a member that is down is forgotten.
         networks: The networks outside which endpoints are rejected.
+        departures: The departures that an earlier run has saved.
 
     Attributes:
         seeds: The members that newcomers call first. The engine maintains them.
@@ -85,6 +87,7 @@ class ClusterState:
         has_verdicts: bool = True,
         forget_seconds: float = math.inf,
         networks: Networks | None = None,
+        departures: Iterable[Departure] = (),
     ) -> None:
         self.sender = sender
         self.endpoint, self.cluster_name = sender.endpoint, sender.cluster_name
@@ -93,7 +96,9 @@ class ClusterState:
         self.overlay = Overlay(self.table, neighbor_count)
         self.quarantine = Quarantine()
         self.saved_peers = SavedPeers()
-        self.hosts = HostIds(self.table, self.saved_peers, self._drop)
+        self.departures = Departures(departures)
+        self.departures.drop_expired(now.wall_ms)
+        self.hosts = HostIds(self.table, self.saved_peers, self.departures, self._drop)
         self.peers = PeerLiveness(self.table, self.overlay, self.hosts.resolve)
         self.seeds: frozenset[str] = frozenset()
         self.on_heartbeat: Callable[[Member], None] = lambda _member: None
@@ -188,6 +193,7 @@ class ClusterState:
         """Record a peer's claim about the local node, and flag it if it must be refuted."""
         local = self.table.local
         self.claims.append(state)
+        self.departures.record_status(state, self.now.wall)
         if state.generation == local.generation:
             # A state without a heartbeat is a notice that the peer rejects this generation.
             self.needs_new_generation |= state.heartbeat == PLACEHOLDER_HEARTBEAT
@@ -391,8 +397,8 @@ class ClusterState:
             if peer.endpoint not in self.table:
                 self._add_address(peer.endpoint, peer.host_id)
 
-    def restore_departures(self, states: Iterable[EndpointState]) -> None:
-        """Add the members that had left or were removed in an earlier run, so that they cannot return."""
+    def restore_gone_members(self, states: Iterable[EndpointState]) -> None:
+        """Add the members that had left or were removed in an earlier run, so that newcomers learn of them."""
         for state in states:
             if state.endpoint != self.endpoint and not self._find_invalidity(state):
                 self.apply([state], self.endpoint)
@@ -419,6 +425,7 @@ class ClusterState:
         self._young_members = dict.fromkeys(filter(self._is_young, self._young_members))
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
+        self.departures.drop_expired(wall_ms)
 
     def _should_forget(self, member: Member) -> bool:
         if member.liveness is not Liveness.DOWN or member.is_gone:

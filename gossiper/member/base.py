@@ -68,7 +68,8 @@ class GossiperBase:
 
         Returns:
             The reason why the node is not ready, or an empty string if it is gossiping, its live peers (if any) can
-            reach it, its certificate (if any) is valid and its application is serving.
+            reach it, its certificate (if any) is valid and its application is serving. With gossiped heartbeats, a
+            node that peers have reached once does not notice if they no longer can.
         """
         try:
             local_view = self.member(self.endpoint)

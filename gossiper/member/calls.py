@@ -175,7 +175,7 @@ class Calls:
             # The transport has logged a mismatch, and a search that fails reports its errors itself.
             if not error.retriable and error.reason != UNTRUSTED and not is_starting:
                 self._log_limiter.log(
-                    logger, logging.WARNING, (peer, error.reason), "%s rejected a message: %s", peer, error
+                    logger, logging.WARNING, (peer, error.reason), "a message to %s was rejected: %s", peer, error
                 )
             event = SendFailed(peer, request, error.reason, str(error), is_permanent=not error.retriable)
         except Exception:

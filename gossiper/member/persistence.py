@@ -7,12 +7,13 @@ startup, because a guessed generation might have been used before. The format is
     gossiper-identity 1
     generation 1764000000
     host_id 6f9619ff-8b86-4d01-b42d-00cf4fc964ff
+    rejoined 1763000000                              (only if the node has rejoined after a departure)
     checksum 0123456789abcdef0123456789abcdef        (xxh3_128, hexadecimal)
 
 ``gossip.peers`` holds the other members as one serialized ACK2 message followed by its checksum. It lets the nodes find
 each other after a full cluster restart while no seed is up (CASSANDRA-13851), keeps a dead member replaceable
-(CASSANDRA-16213), and ensures that a removed member is still rejected. A corrupt file is ignored, because gossip
-restores its contents.
+(CASSANDRA-16213), and keeps a removed member listed. ``gossip.departures`` holds the records of ``core.departures`` as
+JSON, followed by a checksum. If either file is corrupt, it is ignored with a warning, because the peers have their own.
 
 All file operations block, so callers run them in worker threads. Only one process at a time can own a data directory.
 """
@@ -20,18 +21,20 @@ All file operations block, so callers run them in worker threads. Only one proce
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import threading
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 import xxhash
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationState
+from gossiper.core.departures import Departure
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import (
     EndpointAlive,
@@ -58,6 +61,7 @@ logger = get_logger(__name__)
 
 IDENTITY_FILE_NAME: Final = "gossip.identity"
 PEERS_FILE_NAME: Final = "gossip.peers"
+DEPARTURES_FILE_NAME: Final = "gossip.departures"
 LOCK_NAME: Final = "gossip.lock"
 _IDENTITY_HEADER: Final = "gossiper-identity 1"
 #: The application states needed to reject a member that has permanently left the cluster.
@@ -66,6 +70,7 @@ _DEPARTED_MEMBER_KEYS: Final = frozenset(
 )
 #: The application states of other members that are saved to disk.
 _PERSISTED_KEYS: Final = _DEPARTED_MEMBER_KEYS | {ApplicationState.DC, ApplicationState.RACK}
+_Record = TypeVar("_Record")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +79,7 @@ class HostIdentity:
 
     generation: int | None
     host_id: str
+    rejoined_generation: int = 0
 
 
 class MemberFiles:
@@ -118,8 +124,8 @@ class MemberFiles:
                 self._identity = stored_identity or HostIdentity(None, str(uuid.uuid4()))
             return self._identity
 
-    def store_generation(self, generation: int, host_id: str | None = None) -> None:
-        """Atomically persist a new generation and, on the first start, ``host_id``.
+    def store_generation(self, generation: int, host_id: str | None = None, rejoined_generation: int = 0) -> None:
+        """Atomically persist a new generation, the one in which the node has rejoined, and at first ``host_id``.
 
         Raises:
             LocalStateError: ``generation`` is out of range or not greater than the stored one, ``host_id`` differs from
@@ -127,7 +133,8 @@ class MemberFiles:
         """
         with self._mutex:
             last_identity = self.load()
-            identity = HostIdentity(generation, last_identity.host_id if host_id is None else str(uuid.UUID(host_id)))
+            host_id = last_identity.host_id if host_id is None else str(uuid.UUID(host_id))
+            identity = HostIdentity(generation, host_id, max(rejoined_generation, last_identity.rejoined_generation))
             if last_identity.generation is not None and identity.host_id != last_identity.host_id:
                 raise LocalStateError(
                     f"{self.directory or 'this node'} belongs to host id {last_identity.host_id}, "
@@ -143,6 +150,8 @@ class MemberFiles:
             if self.directory is not None:
                 self._ensure_locked(self.directory)
                 text = f"{_IDENTITY_HEADER}\ngeneration {generation}\nhost_id {identity.host_id}\n"
+                if identity.rejoined_generation:
+                    text += f"rejoined {identity.rejoined_generation}\n"
                 _write_with_checksum(self.directory / IDENTITY_FILE_NAME, text.encode())
             self._identity = identity
 
@@ -152,18 +161,37 @@ class MemberFiles:
         Raises:
             LocalStateError: The directory is unusable or locked by another process.
         """
+        return self._load_records(PEERS_FILE_NAME, decode_saved_states)
+
+    def load_departures(self) -> tuple[Departure, ...]:
+        """Return the departures saved by the previous run, like :meth:`load_peers`."""
+        return self._load_records(DEPARTURES_FILE_NAME, _decode_departures)
+
+    def _load_records(self, name: str, decode: Callable[[bytes], tuple[_Record, ...]]) -> tuple[_Record, ...]:
         if self.directory is None:
             return ()
-        path = self.directory / PEERS_FILE_NAME
+        path = self.directory / name
         with self._mutex:
             self._ensure_locked(self.directory)
             try:
-                return decode_saved_states(_strip_checksum(read_file(path)))
+                return decode(_strip_checksum(read_file(path)))
             except FileNotFoundError:
                 return ()
-            except (OSError, ValueError, PeerProtocolError) as error:
-                logger.warning("%s cannot be read (%s); peers will be rediscovered through the seeds", path, error)
+            except (OSError, TypeError, ValueError, PeerProtocolError) as error:
+                logger.warning("%s cannot be read (%s); this node relies on its seeds instead", path, error)
                 return ()
+
+    def store_departures(self, departures: list[Departure]) -> None:
+        """Save the departures to disk, if there are any. Those in an older file expire by themselves.
+
+        Raises:
+            LocalStateError: The file cannot be written.
+        """
+        if self.directory is None or not departures:
+            return
+        with self._mutex:
+            self._ensure_locked(self.directory)
+            _write_with_checksum(self.directory / DEPARTURES_FILE_NAME, f"{json.dumps(departures)}\n".encode())
 
     def store_peers(self, sender: Sender, states: tuple[EndpointState, ...]) -> None:
         """Save the peer states to disk, truncating the list if it exceeds the limits of one message.
@@ -269,10 +297,18 @@ def _read_identity(path: Path) -> HostIdentity | None:
 
 
 def _parse_identity(text: str) -> HostIdentity:
-    header, generation, host_id = text.splitlines()
+    header, generation, host_id, *optional_lines = text.splitlines()
     if header != _IDENTITY_HEADER:
         raise ValueError(f"expected the header {_IDENTITY_HEADER!r}, got {header!r}")
-    return HostIdentity(int(generation.removeprefix("generation ")), str(uuid.UUID(host_id.removeprefix("host_id "))))
+    return HostIdentity(
+        int(generation.removeprefix("generation ")),
+        str(uuid.UUID(host_id.removeprefix("host_id "))),
+        int(optional_lines[0].removeprefix("rejoined ")) if optional_lines else 0,
+    )
+
+
+def _decode_departures(data: bytes) -> tuple[Departure, ...]:
+    return tuple(Departure(*fields) for fields in json.loads(data))
 
 
 def _write_with_checksum(path: Path, body: bytes) -> None:
@@ -359,7 +395,7 @@ def decode_saved_peers(states: Iterable[EndpointState]) -> tuple[SavedPeer, ...]
     return tuple(_decode_peer(state) for state in states if not _has_departed(state))
 
 
-def select_departures(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
+def select_gone_states(states: Iterable[EndpointState]) -> tuple[EndpointState, ...]:
     """Return those of the saved ``states`` whose members have left or been removed."""
     return tuple(filter(_has_departed, states))
 

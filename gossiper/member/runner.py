@@ -72,7 +72,7 @@ from gossiper.member.persistence import (
     affects_saved_peers,
     collect_peer_states,
     decode_saved_peers,
-    select_departures,
+    select_gone_states,
 )
 from gossiper.member.reports import log_event
 from gossiper.member.startup import (
@@ -309,8 +309,9 @@ class ProtocolRunner:
         config = self.config
         identity = await load_identity(config, self.files)
         saved_states = await asyncio.to_thread(self.files.load_peers)
+        departures = await asyncio.to_thread(self.files.load_departures)
         endpoint = choose_endpoint(config, await self.transport.start(self._handle_request), self.tls)
-        engine_config = build_engine_config(config, endpoint, identity, decode_saved_peers(saved_states))
+        engine_config = build_engine_config(config, endpoint, identity, decode_saved_peers(saved_states), departures)
         engine = self._engine = GossipEngine(engine_config, rng=self._rng, now=self.clock())
         self.recorder = Recorder(engine)
         self.calls = Calls(
@@ -320,7 +321,7 @@ class ProtocolRunner:
         if isinstance(outcome, JoinError):
             raise outcome
         request, result = await prepare_start(config, engine, outcome, identity, self.files)
-        self._handle(replace(request, departures=select_departures(saved_states)))
+        self._handle(replace(request, gone_states=select_gone_states(saved_states)))
         self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
         if engine.catch_up.is_introduced:
@@ -358,7 +359,8 @@ class ProtocolRunner:
                 await self._stop_requested.wait()
                 for timer in timers:
                     timer.cancel()
-                if self.failure is None:
+                # A node that has lost its address or host id must be silent. One that was told to leave says so.
+                if self.failure is None or self.engine.state.table.local.is_gone:
                     await self._announce_shutdown()
             finally:
                 # Reject requests from now on, because the task group that would run their effects is closing.
@@ -434,6 +436,7 @@ class ProtocolRunner:
         sender = Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, generation)
         try:
             await asyncio.to_thread(self.files.store_peers, sender, collect_peer_states(self.engine, wall_seconds))
+            await asyncio.to_thread(self.files.store_departures, self.engine.state.departures.all())
         except LocalStateError as error:
             self._peers_stored_at = 0
             self._warn("peers", f"peers cannot be saved: {error}")
@@ -595,7 +598,7 @@ class ProtocolRunner:
 
     async def _persist_generation(self, generation: int) -> None:
         try:
-            await asyncio.to_thread(self.files.store_generation, generation)
+            await asyncio.to_thread(self.files.store_generation, generation, rejoined_generation=generation)
         except Exception as error:  # noqa: BLE001 - even starting a worker thread can fail; the engine retries
             self.dispatch(GenerationNotPersisted(generation, str(error)))
         else:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import ApplicationState, parse_replaces
+from gossiper.core.departures import Departure
 from gossiper.core.effects import EngineEvent, SeedsChanged, StartRequested
 from gossiper.core.endpoints import LOOPBACK, Networks, format_endpoint, parse_endpoint
 from gossiper.core.engine import EngineConfig, GossipEngine
@@ -75,7 +76,11 @@ def choose_endpoint(config: GossipConfig, bound_endpoint: str, tls: Tls | None) 
 
 
 def build_engine_config(
-    config: GossipConfig, endpoint: str, identity: HostIdentity, saved_peers: tuple[SavedPeer, ...]
+    config: GossipConfig,
+    endpoint: str,
+    identity: HostIdentity,
+    saved_peers: tuple[SavedPeer, ...],
+    departures: tuple[Departure, ...],
 ) -> EngineConfig:
     """Build the engine's configuration from the settings and from what is on disk."""
     return EngineConfig(
@@ -91,9 +96,11 @@ def build_engine_config(
             replace=config.replace,
             replace_needs_majority=config.replace_needs_majority,
             rejoin=config.rejoin,
+            rejoined_generation=identity.rejoined_generation,
             timeout_seconds=config.search_timeout_seconds,
         ),
         saved_peers=saved_peers,
+        saved_departures=departures,
         forget_seconds=config.forget_seconds or math.inf,
         min_members=config.min_members,
         quiet_keys=config.quiet_keys,
@@ -127,7 +134,9 @@ async def prepare_start(
         LocalStateError: The generation cannot be written, or peers would reject it.
     """
     generation = _choose_generation(identity, inheritance, engine, files)
-    await asyncio.to_thread(files.store_generation, generation, identity.host_id)
+    if config.rejoin:
+        inheritance = replace(inheritance, rejoined_generation=generation)
+    await asyncio.to_thread(files.store_generation, generation, identity.host_id, inheritance.rejoined_generation)
     has_seed_sources = any(seed.startswith(("dns:", "srv:", "file:")) for seed in config.seeds)
     request = StartRequested(
         generation,
@@ -189,6 +198,8 @@ def _build_initial_values(
     }
     if inheritance.job_runs is not None:
         values[ApplicationState.JOB_RUNS] = inheritance.job_runs
+    if inheritance.rejoined_generation:
+        values[ApplicationState.REJOINED] = str(inheritance.rejoined_generation)
     if inheritance.replaces is not None:
         values[ApplicationState.REPLACES] = inheritance.replaces
     return values

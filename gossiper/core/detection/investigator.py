@@ -5,6 +5,7 @@ These invariants hold:
 1. Only a reply to a probe ends an investigation. A call from the member does not, so an unreachable one is convicted.
 2. A node votes only after it has itself probed without a reply, also over a new connection, while it was not paused.
 3. A node convicts only with its own vote and those of enough others. Its own confirms an earlier conviction.
+   If the node that has asked it cannot collect enough votes, it collects them itself.
 4. A node that cannot reach a member asks every relay that has recently succeeded, even if it only probes for others.
    If several members are silent, it searches for such a relay. One member that reaches both sides of a partition thus
    becomes known on both, and keeps all members up.
@@ -125,10 +126,15 @@ class Investigator:
                 for peer in sorted(investigation.unanswered):
                     suspects.setdefault(peer, []).append(self._describe(member))
                 investigation.unanswered.clear()
+                investigation.is_coordinator |= self._is_vote_stalled(member, investigation)
         return [
             Send(peer, Suspicion(self._state.sender, tuple(members[:SUSPICIONS_PER_MESSAGE_MAX])))
             for peer, members in suspects.items()
         ]
+
+    def _is_vote_stalled(self, member: Member, investigation: Investigation) -> bool:
+        # Votes are not relayed. In a partial partition, this node may be the only one that reaches enough voters.
+        return self._timeouts.has_lasted(investigation.probing_since, 2 * self._timeouts.get_timeout(member))
 
     def _has_timed_out(self, member: Member, investigation: Investigation) -> bool:
         timeouts = self._timeouts

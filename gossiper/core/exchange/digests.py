@@ -124,7 +124,7 @@ class DigestExchange:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
         states = self._select_states(differences.to_send)
         deferred_count = len(differences.to_send) - len(states)
-        if state.quarantine.is_rejected_forever(sender.endpoint, sender.generation):
+        if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
             states += self._build_rejection(sender.endpoint, sender.generation, states)
         ack = replace(ack, requests=tuple(differences.requests), states=states, deferred=deferred_count)
         warnings = _report_future_generations(differences.future_count, len(syn.digests))

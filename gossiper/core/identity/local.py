@@ -44,6 +44,7 @@ from gossiper.core.effects import (
     Warn,
 )
 from gossiper.core.events import LocalStopped
+from gossiper.core.liveness.peers import RUNNING_INTERVALS
 from gossiper.core.messages import EndpointState
 from gossiper.core.roles import ROLE_KEY, ROLE_SYNTAX, is_valid_role
 from gossiper.core.state import ClusterState
@@ -83,6 +84,9 @@ class LocalEndpoint:
         self._last_persist_at = -math.inf
         self._probed_generation = 0
         """The generation in which a peer last reached this node at its advertised endpoint."""
+        self._rival_heartbeat = (0, 0)
+        """The latest generation and heartbeat of another node that advertises the same endpoint."""
+        self._rival_heartbeat_at = -math.inf
 
     @property
     def generation(self) -> int:
@@ -140,9 +144,9 @@ class LocalEndpoint:
         self.start(generation, {**self.values(), **changes}, expiries_ms)
 
     def handle_generation_persisted(self, generation: int) -> None:
-        """Switch to ``generation`` now that it has been written to disk."""
+        """Switch to ``generation`` now that it has been written to disk. That refutes any departure too."""
         if generation > self.generation and self._can_resume():
-            self.resume(generation, {})
+            self.resume(generation, {ApplicationState.REJOINED: str(generation)})
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""
@@ -197,7 +201,7 @@ class LocalEndpoint:
         if self.stopped:
             return []
         if state.hosts.winner is not None:
-            return self._stop(
+            return self.stop(
                 f"{state.hosts.winner} has the same host id as this node and a higher generation, so this node must "
                 "stop. If a data directory was copied, give each node its own data directory"
             )
@@ -221,10 +225,10 @@ class LocalEndpoint:
         """Handle a peer's claim about this endpoint in the current generation or a later one."""
         local_host_id = self._state.table.local.host_id or ""
         host_id, removed_by = claim.get(ApplicationState.HOST_ID), claim.get(ApplicationState.REMOVED_BY)
-        if host_id not in {None, local_host_id} and not self.was_probed:
+        if host_id not in {None, local_host_id} and not self.was_probed and self._is_rival_running(claim):
             # Two nodes advertise the same address, and peers do not reach this one there.
             if claim.generation == self.generation and local_host_id > str(host_id):
-                return self._stop(
+                return self.stop(
                     f"the node with host id {host_id} uses the same endpoint; give each node its own address"
                 )
             return [Warn("double", f"the node with host id {host_id} advertises the same endpoint as this node")]
@@ -236,6 +240,16 @@ class LocalEndpoint:
             return self.supersede_generation(claim.generation, reason)
         return self.supersede_generation(claim.generation)
 
+    def _is_rival_running(self, claim: EndpointState) -> bool:
+        """Return False if the other node at this address has ended. Peers would never probe this one in its place."""
+        now, heartbeat = self._state.now.monotonic, (claim.generation, claim.heartbeat)
+        if heartbeat > self._rival_heartbeat:
+            self._rival_heartbeat, self._rival_heartbeat_at = heartbeat, now
+        if parse_status(claim.get(ApplicationState.STATUS)) in STOPPED_STATUSES:
+            return False
+        is_admitted = claim.verdict % 2 == 1
+        return is_admitted or now - self._rival_heartbeat_at < RUNNING_INTERVALS * claim.interval_ms / 1000
+
     def supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
         """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
         if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
@@ -246,7 +260,8 @@ class LocalEndpoint:
             seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
         )
 
-    def _stop(self, reason: str) -> list[Effect]:
+    def stop(self, reason: str) -> list[Effect]:
+        """Return the effects that end this node, because it must not keep running."""
         self.stopped = True
         return [Notify(LocalStopped(self._state.endpoint, reason)), Stop(reason)]
 

@@ -19,6 +19,7 @@ from gossiper.core.application_states import (
     format_replaces,
     parse_replaces,
 )
+from gossiper.core.departures import parse_rejoined
 from gossiper.core.liveness.peers import RUNNING_INTERVALS
 from gossiper.core.member import Member
 from gossiper.core.roles import merge_job_runs
@@ -35,6 +36,8 @@ class JoinRequest:
     replace: str | None = None
     replace_needs_majority: bool = False
     rejoin: bool = False
+    rejoined_generation: int = 0
+    """The generation in which this node last rejoined according to its disk, or 0."""
     timeout_seconds: float = 30.0
 
 
@@ -52,6 +55,8 @@ class Inheritance:
     """The value of REPLACES to publish."""
     job_runs: str | None
     """The value of JOB_RUNS to publish."""
+    rejoined_generation: int
+    """The generation in which this node last rejoined, or 0 if it never has."""
     is_replacement: bool
     """Whether this start replaces another node. A replacement made during an earlier run does not count."""
 
@@ -93,11 +98,7 @@ class IdentityCheck:
         old = self._find_replaced_member()
         if old is not None and not self._may_replace(old):
             return None
-        if not self._request.rejoin and (departure := self._describe_departure()):
-            raise JoinError(
-                f"this node (host id {self._request.host_id}) {departure}; set rejoin to come back with its data, "
-                "or start it as a new node with an empty data directory"
-            )
+        self.check_departure()
         return self.build_inheritance(old) if self._are_address_and_host_id_free() else None
 
     # -- is another node running? ------------------------------------------------------------------------------------
@@ -140,21 +141,15 @@ class IdentityCheck:
             )
         return not any(map(self._may_be_running, rivals))
 
-    def _describe_departure(self) -> str:
-        """Return how the local host id has departed from the cluster, or an empty string if it has not.
+    def check_departure(self) -> None:
+        """Raise ``JoinError`` if this node has departed according to the view or its disk, and may not rejoin."""
+        departure = self._state.departures.find(self._request.host_id, self._get_rejoined_generation())
+        if departure is not None and not self._request.rejoin:
+            raise JoinError(departure.format_error())
 
-        A departure belongs to the host id. Otherwise a node with stale data would return by changing its address.
-        """
-        last_run = self._last_run
-        if last_run is not None and last_run.is_gone:
-            removed_by = last_run.get(ApplicationState.REMOVED_BY)
-            return "has left the cluster" if removed_by is None else f"was removed from the cluster by {removed_by}"
-        last_generation = 0 if last_run is None else last_run.generation
-        for member in self._members:
-            for host_id, generation in _list_replaced_nodes(member):
-                if host_id == self._request.host_id and last_generation <= generation:
-                    return f"was replaced by {member.endpoint}"
-        return ""
+    def _get_rejoined_generation(self) -> int:
+        published_value = None if self._last_run is None else self._last_run.get(ApplicationState.REJOINED)
+        return max(self._request.rejoined_generation, parse_rejoined(published_value))
 
     # -- replacing ---------------------------------------------------------------------------------------------------
 
@@ -220,6 +215,7 @@ class IdentityCheck:
             previous_values={} if last_run is None else dict(state.table.get_view(last_run).metadata),
             replaces=self._build_replaces(replaced, superseded),
             job_runs=merge_job_runs([member.get(ApplicationState.JOB_RUNS) for member in superseded]),
+            rejoined_generation=self._get_rejoined_generation(),
             is_replacement=replaced is not None,
         )
 

@@ -250,7 +250,9 @@ class Search:
             return self._check_identity()
         if self._is_receiving() or not self._may_found():
             return None
-        return self._create_check().build_inheritance()
+        check = self._create_check()
+        check.check_departure()
+        return check.build_inheritance()
 
     def _create_check(self) -> IdentityCheck:
         saved_members = self._saved_members.values()

@@ -22,7 +22,6 @@ from gossiper.core.messages import (
     Suspicion,
     VersionedValue,
 )
-from gossiper.core.retention import JOINING_SILENCE_INTERVALS
 from gossiper.core.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
@@ -181,7 +180,7 @@ def test_forged_members_are_not_passed_to_starting_nodes() -> None:
 
 @pytest.mark.slow
 def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
-    cluster = make_converged_cluster(3)
+    cluster = make_converged_cluster(3, forget_seconds=300)
     now = int(cluster.now.wall)
     forged_states = [make_state(f"10.1.0.{n}:7", now, 1, {"STATUS": "NORMAL", "HOST_ID": f"{n}"}) for n in range(50)]
     send_rumour(cluster, A, *forged_states)
@@ -190,7 +189,7 @@ def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
         views = [engine.state.table.get_view(member) for member in engine.state.table]
         assert {view.endpoint for view in views if view.confirmed} == {A, B, C}
         assert len(views) == 53
-    cluster.run(JOINING_SILENCE_INTERVALS + 10)
+    cluster.run(310)
     for _ in range(20):
         assert [len(engine.state.table) for engine in cluster.engines.values()] == [3, 3, 3]
         cluster.run(10)

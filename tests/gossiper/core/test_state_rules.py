@@ -493,7 +493,7 @@ def test_a_host_id_conflict_is_resolved_once_the_winner_replies(
     assert isinstance(event, EndpointReplaced)
     assert (event.endpoint, event.old.endpoint, event.new) == (winner, loser, node.view(winner))
     assert (find_endpoint(node, "id"), loser in node.table) == (winner, False)
-    assert node.state.quarantine.is_rejected_forever(loser, event.old.generation)
+    assert node.state.quarantine.is_rejected(loser, event.old.generation, now=1e18)
 
 
 def test_a_down_endpoint_loses_its_host_id_even_to_an_older_generation(node: StateDriver) -> None:

@@ -35,7 +35,7 @@ from gossiper.member.persistence import (
     collect_peer_states,
     decode_saved_peers,
     reset_identity,
-    select_departures,
+    select_gone_states,
 )
 
 HOST_ID = "6f9619ff-8b86-4d01-b42d-00cf4fc964ff"
@@ -304,7 +304,7 @@ def test_members_and_departed_members_are_saved_and_restored(tmp_path: Path) -> 
     assert peers[dead.endpoint] == dead
     assert peers[member].host_id == f"host-{member}"
     restarted_engine = Cluster(1).engines[local]
-    restarted_engine.state.restore_departures(select_departures(saved_states))
+    restarted_engine.state.restore_gone_members(select_gone_states(saved_states))
     restored_member = restarted_engine.state.table.get(leaver)
     assert restored_member is not None
     assert restored_member.status == "LEFT"

@@ -437,3 +437,68 @@ async def test_replaced_member_does_not_return_through_absent_peer(cluster: Memb
             await cluster.wait_for_view(d, "alive")
             await cluster.crash(d)
     await cluster.assert_view_stays(c, "missing", seconds=30)
+
+
+# -- returning without rejoin -----------------------------------------------------------------------------------------
+
+
+async def assert_is_expelled(cluster: Members, node: AsyncGossiper) -> None:
+    await asyncio.sleep(20)
+    assert "rejoin" in (node.failure or "")
+    await cluster.stop(node)
+    await cluster.wait_for_view(node, "down", "LEFT")
+
+
+@cluster_of(3)
+async def test_removed_seed_that_starts_first_leaves_again_and_can_then_rejoin(cluster: Members) -> None:
+    seed, b, c = cluster.nodes
+    await cluster.crash(seed)
+    await asyncio.sleep(30)
+    b.remove(seed.host_id)
+    await cluster.wait_for_view(seed, "removed")
+    await cluster.stop(c)
+    await cluster.stop(b)
+    seed = await cluster.restart(seed)
+    b = await cluster.restart(b)
+    await assert_is_expelled(cluster, seed)
+
+    seed = await cluster.restart(seed, rejoin=True)
+    await cluster.stop(b)
+    await cluster.stop(seed)
+    # The member c has missed the rejoin, and still has the removal on its disk.
+    seed = await cluster.restart(seed, rejoin=False)
+    await cluster.restart(c)
+    await cluster.assert_view_stays(seed, "NORMAL")
+    assert seed.failure is None
+
+
+@cluster_of(3)
+async def test_replaced_node_cannot_stay_after_a_restart_of_the_whole_cluster(cluster: Members) -> None:
+    a, b, c = cluster.nodes
+    await cluster.crash(c)
+    await asyncio.sleep(30)
+    new = await start_replacement(cluster, c)
+    await cluster.wait_for_view(c, "missing", by=[a, b])
+    for node in (new, b, a):
+        await cluster.stop(node)
+    await cluster.restart(a)
+    await assert_is_expelled(cluster, await cluster.restart(c))
+
+
+@cluster_of(2)
+async def test_seed_that_has_left_is_rejected_by_its_own_disk(cluster: Members) -> None:
+    seed, other = cluster.nodes
+    await seed.leave()
+    await cluster.stop(seed)
+    await cluster.stop(other)
+    with pytest.raises(JoinError, match="rejoin"):
+        await cluster.restart(seed)
+
+
+@cluster_of(3, forget_seconds=10)
+async def test_forgotten_member_that_resumes_returns_at_once(cluster: Members) -> None:
+    node = cluster.nodes[-1]
+    cluster.pause(node)
+    await cluster.wait_for_view(node, "missing", within_seconds=60)
+    cluster.resume(node)
+    await cluster.wait_for_view(node, "alive", within_seconds=10)

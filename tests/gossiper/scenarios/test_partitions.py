@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 from members import Members, cluster_of, delay_by
@@ -85,3 +86,16 @@ async def test_many_members_that_hang_simultaneously_are_convicted(cluster: Memb
     for node in hung_nodes:
         await cluster.wait_for_view(node, "down", by=live_nodes, within_seconds=15)
     assert all(observer.is_alive(node.endpoint) for observer in live_nodes for node in live_nodes)
+
+
+@cluster_of(4)
+@pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
+async def test_dead_member_is_convicted_although_only_one_survivor_reaches_both_others(
+    cluster: Members, order: tuple[int, ...]
+) -> None:
+    _, left, right, victim = (cluster.nodes[index] for index in order)
+    cluster.split([left], [right, victim])
+    await asyncio.sleep(20)
+    await cluster.kill(victim)
+    cluster.network.kill(victim.endpoint, host=True)
+    await cluster.wait_for_view(victim, "down", within_seconds=30)

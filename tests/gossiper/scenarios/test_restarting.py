@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from dataclasses import replace
 
 import pytest
@@ -288,3 +289,22 @@ async def test_member_that_died_early_is_not_forgotten_and_learned_again(cluster
     await asyncio.sleep(600)
     assert cluster.get_events(observer, node).count("joined") == 1
     assert [peer.member(node.endpoint) is None for peer in (observer, newcomer)] == [status == "BOOT"] * 2
+
+
+@pytest.mark.parametrize("mode", ["monitors", "heartbeats"])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_seed_without_its_data_supersedes_a_higher_generation_at_its_address(mode: str, has_crashed: bool) -> None:
+    async def scenario() -> None:
+        async with Members(failure_detection=mode) as cluster:
+            seed, *_ = [await cluster.start_node() for _ in range(3)]
+            for _ in range(20):  # Each new generation is higher than the last, whatever the time.
+                await seed.disable_gossip()
+                await seed.enable_gossip()
+            await cluster.converged()
+            await (cluster.kill(seed) if has_crashed else cluster.stop(seed))
+            new = await cluster.start_node(seed.endpoint, data_dir=None, host_id=str(uuid.UUID(int=9)))
+            assert new.generation < seed.generation
+            await cluster.converged(timeout_seconds=90)
+            assert not new.not_ready_reason()
+
+    run(scenario())
