@@ -225,8 +225,9 @@ class PeerLiveness:
         """Record that a new heartbeat of a member has arrived from ``source``."""
         now = self._table.now
         member.heartbeat_at, member.heartbeat_source = now.monotonic, source
-        # The last heartbeats of a dead member arrive late. A relayed one is therefore dated by the wall clock.
-        age_seconds = now.wall - member.generation - member.heartbeat * member.interval_seconds
+        # The last heartbeats of a dead member arrive late. A relayed one is therefore dated by the wall clock, at
+        # the start of its interval. A later date would make a dead member seem to have outlived the first probe.
+        age_seconds = now.wall - member.generation - (member.heartbeat - 1) * member.interval_seconds
         running_at = now.monotonic if source == member.endpoint else now.monotonic - max(0.0, age_seconds)
         member.running_at = max(member.running_at, running_at)
 

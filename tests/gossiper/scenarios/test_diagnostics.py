@@ -42,8 +42,8 @@ async def test_loss_of_large_packets_is_reported(cluster: Members, caplog: pytes
 
     def drop_large_packets(crossing: Crossing) -> Fault | None:
         is_on_link = {crossing.origin, crossing.destination} == {a.endpoint, b.endpoint}
-        # In a cluster of three, a probe is 37 bytes and a SYN is 84 bytes.
-        return Fault(FaultKind.DROP) if is_on_link and len(crossing.data) > 60 else None
+        # In a cluster of three, a probe has at most 39 bytes, and a SYN at least 47.
+        return Fault(FaultKind.DROP) if is_on_link and len(crossing.data) > 43 else None
 
     await asyncio.sleep(40)
     assert count_warnings(caplog, "") == 0
