@@ -3,12 +3,12 @@
 A departure belongs to a host id, not to an address or to an entry of the table. It therefore outlasts a change of
 address, the reuse of the address and, because it is saved on disk, a restart of the whole cluster.
 
-It bars every later generation of that host id, until the node *rejoins*: it is started with ``rejoin``, or it was still
-running and refutes the departure. From then on, the node publishes the generation in which it rejoined under REJOINED.
+It bars every later start of that host id, until the node *rejoins*: it is started with ``rejoin``, or it was running at
+the time and refutes the departure. From then on, it publishes the generation in which it rejoined under REJOINED.
 
 A starting node that finds its departure is rejected. If it finds none, for example because it starts first, any member
 that knows of the departure tells it later, and it leaves again. Otherwise it would serve data that the cluster has
-stopped maintaining.
+stopped maintaining. A node without a disk has no such data and cannot remember a rejoin, so each of its starts is one.
 """
 
 from __future__ import annotations
@@ -38,6 +38,11 @@ class Departure(NamedTuple):
     """The Unix time in milliseconds at which the record is dropped."""
     description: str
     """What happened, as the predicate of a sentence about the node."""
+
+    @property
+    def decided_ms(self) -> int:
+        """The Unix time in milliseconds of the departure, on the clock of the node that decided on it."""
+        return self.expire_ms - 1000 * GONE_EXPIRE_SECONDS
 
     def format_error(self) -> str:
         """Return the message for the node that has this host id."""
@@ -79,10 +84,10 @@ class Departures:
             description = "has left the cluster"
         self._add(Departure(host_id, state.generation, parse_expiry_ms(status, wall_seconds), description))
 
-    def record_replacement(self, host_id: str, generation: int, successor: str, wall_seconds: float) -> None:
-        """Record that the member at the endpoint ``successor`` has replaced a host id."""
-        expire_ms = round(1000 * (wall_seconds + GONE_EXPIRE_SECONDS))
-        self._add(Departure(host_id, generation, expire_ms, f"was replaced by {successor}"))
+    def record_replacement(self, host_id: str, generation: int, successor: Member) -> None:
+        """Record that ``successor`` has replaced a host id, which it did no later than at its own start."""
+        expire_ms = 1000 * (successor.generation + GONE_EXPIRE_SECONDS)
+        self._add(Departure(host_id, generation, expire_ms, f"was replaced by {successor.endpoint}"))
 
     def _add(self, departure: Departure) -> None:
         known = self._records.get(departure.host_id)

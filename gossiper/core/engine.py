@@ -189,6 +189,7 @@ class GossipEngine:
             self._diagnostics,
         )
         self._rng = rng
+        self._created_ms = now.wall_ms
         self._last_round_at = now.monotonic
         self._round_due = math.inf
         self._wake_at = math.inf
@@ -394,12 +395,19 @@ class GossipEngine:
         effects: list[Effect] = []
         for member, departure in self.state.hosts.list_returned():
             if member is self.state.table.local:
-                farewells = self._commands.handle(LeaveRequested())
-                return [*farewells, *self._shut_down(), *self.local.stop(departure.format_error())]
-            text = f"{member.endpoint} {departure.description}, but has returned without rejoin; asking it to leave"
+                return self._answer_departure(departure)
+            text = f"{member.endpoint} {departure.description}, but is running without rejoin; telling it so"
             notice = Removal(self.state.sender, departure.build_notice(member))
             effects += [Send(member.endpoint, notice), Warn(f"returned {member.endpoint}", text)]
         return effects
+
+    def _answer_departure(self, departure: Departure) -> list[Effect]:
+        # An operator on the far side of a partition may have taken this node for dead. That must not stop it.
+        if self._created_ms < departure.decided_ms:
+            return self.local.refute("this node was removed or replaced while it was running")
+        # A notice does not say which of these has happened.
+        error = departure._replace(description="has left the cluster, or was removed or replaced").format_error()
+        return [*self._commands.handle(LeaveRequested()), *self._shut_down(), *self.local.stop(error)]
 
     def _push_heartbeat(self) -> list[Effect]:
         return [SendHeartbeat(self._handlers.build_heartbeat(Heartbeat))] if self._handlers.is_watched else []
@@ -408,6 +416,9 @@ class GossipEngine:
         peers, last_peer = self.schedule.start_round(), self.leadership.peer_to_confirm
         if last_peer is not None and last_peer not in peers:
             peers.append(last_peer)
+        # If only a relay reaches the neighbors, they stay alive and stay neighbors, but no exchange with them works.
+        if peers and (bridges := self.detection.list_bridges()):
+            peers = list(dict.fromkeys((*peers, self._rng.choice(bridges))))
         effects = list(map(self._handlers.start_exchange, peers))
         if self.leadership.has_undelivered_resignation:
             effects += [

@@ -132,7 +132,7 @@ class HostIds:
         """Drop each dead member that is listed in the REPLACES value of ``replacement``."""
         local = self._table.local
         for host_id, generation in parse_replaces(replacement.get(ApplicationState.REPLACES)):
-            self._departures.record_replacement(host_id, generation, replacement.endpoint, self._table.now.wall)
+            self._departures.record_replacement(host_id, generation, replacement)
             self._drop_addresses(host_id, generation)
             old = self._find_owner(host_id)
             if old is None or old in (replacement, local) or old.generation > generation:

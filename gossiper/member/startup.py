@@ -134,7 +134,8 @@ async def prepare_start(
         LocalStateError: The generation cannot be written, or peers would reject it.
     """
     generation = _choose_generation(identity, inheritance, engine, files)
-    if config.rejoin:
+    # A node that keeps its host id without a disk cannot remember that it has rejoined (see ``core.departures``).
+    if config.rejoin or (config.host_id is not None and config.data_dir is None):
         inheritance = replace(inheritance, rejoined_generation=generation)
     await asyncio.to_thread(files.store_generation, generation, identity.host_id, inheritance.rejoined_generation)
     has_seed_sources = any(seed.startswith(("dns:", "srv:", "file:")) for seed in config.seeds)

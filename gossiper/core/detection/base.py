@@ -95,6 +95,10 @@ class FailureDetection(ABC):
         """Return the factor that extends the timeouts for a member, because this node or that member is slow."""
         return 1.0
 
+    def list_bridges(self) -> list[str]:
+        """Return the peers that have recently reached a member for this node, which could not reach it itself."""
+        return []
+
     def get_ballot(self, member: Member) -> Ballot:  # noqa: ARG002 - a default
         """Return the monitors of a live member and their votes."""
         return Ballot()

@@ -345,6 +345,10 @@ class Monitors(FailureDetection):
         """Return the factor that extends the timeouts for a member, because this node or that member is slow."""
         return self._timeouts.get_multiplier(member)
 
+    def list_bridges(self) -> list[str]:
+        """Return the relays that have succeeded recently."""
+        return self._investigator.relays.list_bridges()
+
     def get_ballot(self, member: Member) -> Ballot:
         """Return the monitors of a live member and their votes."""
         monitors = tuple(self._state.overlay.find_monitors(member))

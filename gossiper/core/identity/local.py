@@ -205,21 +205,24 @@ class LocalEndpoint:
                 f"{state.hosts.winner} has the same host id as this node and a higher generation, so this node must "
                 "stop. If a data directory was copied, give each node its own data directory"
             )
-        return self._refute(claims, needs_new_generation=needs_new_generation)
+        return self._resolve_claims(claims, needs_new_generation=needs_new_generation)
 
-    def _refute(self, claims: list[EndpointState], *, needs_new_generation: bool) -> list[Effect]:
+    def _resolve_claims(self, claims: list[EndpointState], *, needs_new_generation: bool) -> list[Effect]:
         effects: list[Effect] = []
         for claim in claims:
             if claim.generation >= self.generation:
                 effects += self._handle_claim(claim)
             if self.stopped:
                 return effects
-        if needs_new_generation and self._pending_generation <= self.generation:
-            # This happens, for example, after the machine is restored from a snapshot.
-            effects += self._request_new_generation(
-                self.generation, "peers reject this node's generation or hold state that it never published"
-            )
+        if needs_new_generation:  # This happens, for example, after the machine is restored from a snapshot.
+            effects += self.refute("peers reject this node's generation or hold state that it never published")
         return effects
+
+    def refute(self, reason: str) -> list[Effect]:
+        """Request a new generation, unless one is pending already."""
+        if self._pending_generation > self.generation:
+            return []
+        return self._request_new_generation(self.generation, reason)
 
     def _handle_claim(self, claim: EndpointState) -> list[Effect]:
         """Handle a peer's claim about this endpoint in the current generation or a later one."""

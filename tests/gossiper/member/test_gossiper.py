@@ -215,10 +215,10 @@ def test_failed_generation_write_is_retried(
     store = MemberFiles.store_generation
     is_disk_full = False
 
-    def store_unless_full(self: MemberFiles, generation: int, host_id: str | None = None) -> None:
+    def store_unless_full(self: MemberFiles, *arguments: Any, **keywords: Any) -> None:
         if is_disk_full:
             raise LocalStateError("no space left on device")
-        store(self, generation, host_id)
+        store(self, *arguments, **keywords)
 
     monkeypatch.setattr(MemberFiles, "store_generation", store_unless_full)
 

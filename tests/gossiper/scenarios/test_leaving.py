@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 from members import Members, cluster_of
@@ -502,3 +503,35 @@ async def test_forgotten_member_that_resumes_returns_at_once(cluster: Members) -
     await cluster.wait_for_view(node, "missing", within_seconds=60)
     cluster.resume(node)
     await cluster.wait_for_view(node, "alive", within_seconds=10)
+
+
+@cluster_of(4)
+async def test_member_that_was_running_refutes_a_removal_of_its_earlier_generation(cluster: Members) -> None:
+    seed, isolated, b, c = cluster.nodes
+    cluster.split([isolated], [seed, b, c])
+    await cluster.stop(c)
+    await asyncio.sleep(10)
+    c = await cluster.restart(c)
+    await asyncio.sleep(60)
+    isolated.remove(c.host_id)
+    await cluster.heal()
+    await asyncio.sleep(20)
+    assert c.failure is None
+    await cluster.stop(c)
+    c = await cluster.restart(c)
+    await asyncio.sleep(10)
+    assert c.failure is None
+
+
+@cluster_of(2)
+async def test_rejoined_node_without_a_disk_can_restart_after_its_address_was_reused(cluster: Members) -> None:
+    settings: dict[str, Any] = {"data_dir": None, "host_id": NEW_HOST_ID}
+    node = await cluster.start_node(NEW_ENDPOINT, **settings)
+    await node.leave()
+    await cluster.stop(node)
+    await cluster.stop(await cluster.start_node(NEW_ENDPOINT, rejoin=True, **settings))
+    await cluster.start_node(NEW_ENDPOINT)
+    await cluster.converged()
+    node = await cluster.start_node("10.0.0.10:7000", **settings)
+    await asyncio.sleep(10)
+    assert node.failure is None

@@ -99,3 +99,13 @@ async def test_dead_member_is_convicted_although_only_one_survivor_reaches_both_
     await cluster.kill(victim)
     cluster.network.kill(victim.endpoint, host=True)
     await cluster.wait_for_view(victim, "down", within_seconds=30)
+
+
+@pytest.mark.slow
+@cluster_of(12)
+async def test_values_reach_members_that_can_call_only_one_hub(cluster: Members) -> None:
+    hub, *leaves = cluster.nodes
+    cluster.split(*([leaf] for leaf in leaves))
+    await asyncio.sleep(30)
+    await hub.publish({"color": "red"})
+    await cluster.wait_until(lambda: all(leaf.members(where={"color": "red"}) for leaf in leaves), 5)
