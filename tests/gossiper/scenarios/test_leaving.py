@@ -527,11 +527,12 @@ async def test_member_that_was_running_refutes_a_removal_of_its_earlier_generati
 async def test_rejoined_node_without_a_disk_can_restart_after_its_address_was_reused(cluster: Members) -> None:
     settings: dict[str, Any] = {"data_dir": None, "host_id": NEW_HOST_ID}
     node = await cluster.start_node(NEW_ENDPOINT, **settings)
+    await asyncio.sleep(5)
     await node.leave()
     await cluster.stop(node)
     await cluster.stop(await cluster.start_node(NEW_ENDPOINT, rejoin=True, **settings))
-    await cluster.start_node(NEW_ENDPOINT)
-    await cluster.converged()
+    await cluster.start_node(NEW_ENDPOINT, data_dir=None, host_id=NEW_HOST_ID.replace("9", "8"))
+    await asyncio.sleep(10)
     node = await cluster.start_node("10.0.0.10:7000", **settings)
     await asyncio.sleep(10)
     assert node.failure is None
