@@ -15,6 +15,7 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
+from cryptography import x509
 from pages import ROOT, find_code_blocks, read_page
 
 import gossiper_tools.kvstore.serve
@@ -51,7 +52,9 @@ def assert_uses_secret(config: GossipConfig | KvStoreConfig, secret_file: Path) 
     )
     assert actual is not None
     assert expected is not None
-    assert actual.material == expected.material
+    # Each load issues new certificates, but the key of their CA depends only on the secret.
+    actual_ca, expected_ca = (x509.load_pem_x509_certificate(tls.material.ca_bundle) for tls in (actual, expected))
+    assert actual_ca.public_key() == expected_ca.public_key()
 
 
 def parse_serve_command(argv: list[str], monkeypatch: pytest.MonkeyPatch) -> KvStoreConfig:

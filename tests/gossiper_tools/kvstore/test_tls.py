@@ -38,7 +38,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
             await client.put(b"city", b"Paris")  # acknowledged by both nodes
             assert (await client.get(b"city")) is not None
         rejected_callers: list[tuple[dict[str, Any], str]] = [
-            ({"plaintext": True}, "certificate"),
+            ({"plaintext": True}, "TLS"),
             ({}, "secret"),
             ({"tls": tls / "b"}, "PERMISSION_DENIED"),
         ]
