@@ -295,7 +295,7 @@ def test_node_that_ran_on_an_empty_directory_does_not_trust_its_original_one(var
         original.rename(machine.directory)
         machine.host_id = host_id
         await nodes.start(3)
-        await nodes.start(1)
+        await nodes.start(1, rejoin=variant == "replace")  # Gossip stops a replaced node that does not ask for it.
         await assert_never_missed(nodes, 1, 3)
         await nodes.start(2)
         await assert_recovers(nodes, 1, 2, 3)
