@@ -374,8 +374,9 @@ class AsyncGossiper(GossiperBase):
     async def broadcast(self, name: str, payload: bytes | str = b"") -> None:
         """Send a ``UserEvent`` to the ``events()`` subscribers on every node, including this one.
 
-        The event reaches all connected nodes within a few network delays. Nodes that join or reconnect later do not
-        receive it, so use :meth:`publish` for lasting state. This method waits only if too many events are in flight.
+        Within a few network delays, the event reaches every node that its peers can call. Nodes that join or reconnect
+        later do not receive it, so use :meth:`publish` for lasting state. This method waits only if too many events are
+        in flight.
         The event is sent again until peers acknowledge it, and :meth:`stop` delivers it or raises ``DeliveryError``.
 
         Args:

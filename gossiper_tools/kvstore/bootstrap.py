@@ -386,7 +386,7 @@ class Bootstrap:
                 self.reason = self.reason and _MISSING_ROWS_REASON  # The reported blocker may be gone.
             has_lost_replicas = total < self._peak_total or self._copied_retirements != self.replicas.retirement_digest
             if not self.replicas.get(self._local_run.host_id).is_active:
-                self._report_blocker("it was removed or replaced; stop it, or restart it to add it again")
+                self._report_blocker("it was removed or replaced; stop it, or restart it with --rejoin")
             elif (self.reason or has_lost_replicas or placement.is_split) and now() >= retry_at:
                 placement = replace(placement, peak_total=max(placement.peak_total, self._peak_total))
                 statuses = await self._sync(repair_service, placement, local_endpoint, describe_peer)

@@ -389,18 +389,25 @@ class RumourQueue:
         self.due = min(self.due, max(time, self._next_batch_at))
 
     def _remove_finished(self, now: float) -> list[Effect]:
-        """Remove the repeated entries that are due but delivered or expired, and warn about events that nobody has."""
-        lost_count = 0
+        """Remove the repeated entries that are due but delivered or expired, and warn about undelivered events."""
+        effects: list[Effect] = []
         for subject, entry in list(self._entries.items()):
             if entry.is_repeated and entry.send_at <= now and self._is_finished(subject, entry):
-                if isinstance(subject, UserEvent) and entry.was_sent and subject in self._unacknowledged:
-                    lost_count += 1
+                if isinstance(subject, UserEvent) and (gap := self._describe_gap(subject, entry)):
+                    self._dropped_count += 1
+                    effects.append(Warn("undelivered", f"a broadcast {gap}"))
                 self._remove(subject)
-        if not lost_count:
-            return []
-        self._dropped_count += lost_count
-        text = f"{lost_count} broadcast(s) reached no other member: all peers have stopped or are unreachable"
-        return [Warn("undelivered", text)]
+        return effects
+
+    def _describe_gap(self, event: UserEvent, entry: _Entry) -> str:
+        """Return which members lack a finished event although they were sent it, or an empty string."""
+        if entry.was_sent and event in self._unacknowledged:
+            return "reached no other member: all peers have stopped or are unreachable"
+        # A relay keeps a member alive although its predecessors cannot reach it, and nobody else sends it events.
+        neighbors = list(filter(entry.is_needed_by, self._state.overlay.neighbors[:FANOUT]))
+        if neighbors and not self._is_delivered(entry):
+            return f"may not have reached {', '.join(neighbors)}: this node cannot call them, although they are alive"
+        return ""
 
     def _is_finished(self, subject: _Subject, entry: _Entry) -> bool:
         # The local state of a stopping node expires only in ``finish``, which reports its loss.

@@ -225,6 +225,9 @@ class IdentityCheck:
         if replaced is not None:
             nodes += [ReplacedNode(replaced.host_id or "", replaced.generation), *_list_replaced_nodes(replaced)]
         for member in superseded:
+            # This node overwrites the only gossiped record of that departure, so later members learn it from here.
+            if member.is_gone and member.host_id is not None:
+                nodes.append(ReplacedNode(member.host_id, member.generation))
             nodes += _list_replaced_nodes(member)
         return format_replaces(node for node in nodes if node.host_id != self._request.host_id)
 

@@ -332,8 +332,9 @@ def test_returning_replacement_republishes_replaces_value(endpoint: str, host_id
 def test_new_node_at_address_of_departed_replacement_inherits_replaces_value() -> None:
     cluster, replaces_value = make_cluster_with_replacement()
     cluster.dispatch(D, LeaveRequested())
-    del cluster.engines[D]
-    assert search(cluster, D, host_id="another").replaces == replaces_value
+    departed = cluster.engines.pop(D).state.table.local
+    expected = f"{departed.host_id},{departed.generation};{replaces_value}"
+    assert search(cluster, D, host_id="another").replaces == expected
 
 
 def test_completed_replacement_does_not_block_restart() -> None:

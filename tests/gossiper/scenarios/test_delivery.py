@@ -174,7 +174,7 @@ async def test_broadcast_that_reaches_nobody_is_logged(cluster: Members, caplog:
     a, b = cluster.nodes
     cluster.split([a], [b])
     await a.broadcast("a")
-    await cluster.wait_until(lambda: "1 broadcast(s) reached no other member" in caplog.text)
+    await cluster.wait_until(lambda: "reached no other member" in caplog.text)
 
 
 @pytest.mark.slow

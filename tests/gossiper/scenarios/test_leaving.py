@@ -536,3 +536,16 @@ async def test_rejoined_node_without_a_disk_can_restart_after_its_address_was_re
     node = await cluster.start_node("10.0.0.10:7000", **settings)
     await asyncio.sleep(10)
     assert node.failure is None
+
+
+@cluster_of(2)
+async def test_later_members_learn_of_a_departure_although_its_address_was_reused(cluster: Members) -> None:
+    seed, node = cluster.nodes
+    await node.leave()
+    await cluster.stop(node)
+    await cluster.start_node(node.endpoint, data_dir=None, host_id=NEW_HOST_ID)
+    later_member = await cluster.start_node()
+    await cluster.converged()
+    await cluster.stop(seed)
+    with pytest.raises(JoinError, match="rejoin"):
+        await cluster.start_node(NEW_ENDPOINT, data_dir=None, host_id=node.host_id, seeds=(later_member.endpoint,))

@@ -109,3 +109,14 @@ async def test_values_reach_members_that_can_call_only_one_hub(cluster: Members)
     await asyncio.sleep(30)
     await hub.publish({"color": "red"})
     await cluster.wait_until(lambda: all(leaf.members(where={"color": "red"}) for leaf in leaves), 5)
+
+
+@cluster_of(3)
+async def test_broadcast_that_a_live_neighbor_cannot_be_sent_is_reported(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, sender, receiver = cluster.nodes
+    cluster.split([sender], [receiver])
+    await sender.broadcast("deploy", b"v2")
+    await asyncio.sleep(60)
+    assert any("broadcast" in text and receiver.endpoint in text for text in caplog.messages)
