@@ -132,6 +132,8 @@ async def _check_handover(world: World) -> None:
         if world.swarm.detection != "monitors":
             # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
             seconds_max += max(detections) - since
+            # The successor waits for the turn of each member before it that has not detected the crash yet.
+            seconds_max += _RANK_DELAY_SECONDS * (len(world.machines) - 1 - len(detections))
     seconds = successor.began_at - since
     world.measure(f"{name} seconds", seconds)
     if seconds < 0:
