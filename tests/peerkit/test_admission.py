@@ -209,8 +209,12 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
 
 
 @pytest.mark.slow
-async def test_large_messages_are_queued_without_blocking_small_ones(harness: Harness) -> None:
+async def test_large_messages_are_queued_without_blocking_small_ones(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Small messages are still handled while large messages that exceed the byte budget are queued."""
+    # On a busy machine, decrypting 4 MB can count as a slow read, which is aborted and which the caller must retry.
+    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
     harness.peer.can_respond.clear()
     large_request = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
     compare: Any = harness.channel.unary_unary(COMPARE)
