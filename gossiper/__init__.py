@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     )
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
-    from gossiper.member.jobs import Tenure
     from gossiper.member.reports import LeaveReport
+    from gossiper.member.runs import Run, Tenure
     from gossiper.member.subscriptions import WatchedValue
 
 __all__ = [
@@ -81,6 +81,7 @@ __all__ = [
     "NotRunningError",
     "Owner",
     "PublishError",
+    "Run",
     "StateChanged",
     "Status",
     "Tenure",
@@ -91,7 +92,7 @@ __all__ = [
 
 #: The modules are imported in this order until one has the name, so those that every member needs come first.
 _PUBLIC_NAME_MODULES = (
-    *("errors", "config", "member.gossiper", "member.subscriptions", "member.jobs"),
+    *("errors", "config", "member.gossiper", "member.subscriptions", "member.runs"),
     *("core.application_states", "core.events", "core.messages", "core.owners", "explain.text"),
 )
 

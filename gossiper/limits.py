@@ -58,7 +58,7 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 #: The maximum total size of the keys and values that the application publishes. Gossip carries metadata, not bulk data.
 METADATA_BYTES_MAX: Final = 16 * 1024
 #: The maximum total size of the managed keys and their values. Claims and job runs take most of it.
-MANAGED_STATES_BYTES_MAX: Final = 8 * 1024
+MANAGED_STATES_BYTES_MAX: Final = 10 * 1024
 #: The maximum total size of one endpoint's keys and values, including the keys of tombstones.
 ENDPOINT_STATES_BYTES_MAX: Final = METADATA_BYTES_MAX + MANAGED_STATES_BYTES_MAX
 #: The maximum number of keys per endpoint, including the managed keys and tombstones.
@@ -70,8 +70,10 @@ HEALTH_REASON_BYTES_MAX: Final = 256
 # -- leadership --------------------------------------------------------------------------------------------------------
 
 ROLE_BYTES_MAX: Final = 64
-#: The maximum number of roles for which a member has jobs. Their claims and runs take at most 3 kB.
+#: The maximum number of roles for which a member has jobs. Their claims and runs take at most 8 kB.
 ROLES_PER_MEMBER_MAX: Final = 16
+#: The maximum number of roles whose latest run a member remembers.
+JOB_RECORDS_MAX: Final = 1_024
 #: The largest fencing token, which is the largest integer that JSON parsers and Redis scripts represent exactly.
 TOKEN_MAX: Final = 2**53 - 1
 

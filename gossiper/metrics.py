@@ -28,6 +28,11 @@ TEXTS: Final = MappingProxyType(
         "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
         "gossiper_job_failures_total": "Exceptions raised by the application's leader jobs and event callbacks.",
+        "gossiper_job_runs_total{outcome}": "Attempts of jobs whose end this node has recorded. outcome is succeeded, "
+        "failed, timed_out, interrupted or lost.",
+        "gossiper_job_periods_skipped_total{role}": "Periods in which a job was not started, as counted by its leader.",
+        "gossiper_job_periods_abandoned_total{role}": "Periods in which a job was started but did not succeed, as "
+        "counted by its leader.",
         "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "

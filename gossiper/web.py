@@ -34,7 +34,7 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 from gossiper.core.application_states import GONE_STATUSES, ApplicationState
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
-from gossiper.core.roles import ROLE_KEY, is_valid_role, parse_role_numbers
+from gossiper.core.roles import ROLE_KEY, is_valid_role, parse_claims
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
@@ -225,7 +225,7 @@ class WebPage(RequestGuard):
         roles = {
             role
             for view in members
-            for role in (view.get(ROLE_KEY) or "", *parse_role_numbers(view.get(ApplicationState.LEADERSHIP)))
+            for role in (view.get(ROLE_KEY) or "", *parse_claims(view.get(ApplicationState.LEADERSHIP)))
             if is_valid_role(role)
         }
         leaders = {role: self._node.leader(role) for role in sorted(roles)}

@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossiper.core.events import Event
+from gossiper.core.jobs.records import Outcome, RunRecord
+from gossiper.core.jobs.schedule import Schedule
 from gossiper.core.messages import EndpointState, Heartbeat, Reply, Request, UserEvent, WatchRequest
 
 # -- events from timers and the network --------------------------------------------------------------------------------
@@ -138,10 +140,12 @@ class HealthChangeRequested:
 
 
 @dataclass(slots=True)
-class CandidacyRequested:
-    """A request to become a candidate for a role, because the application has a job for it."""
+class JobAdded:
+    """The application has a job for ``role``. Without a schedule, the job runs for the whole tenure."""
 
     role: str
+    schedule: Schedule | None
+    timeout_seconds: float
 
 
 @dataclass(slots=True)
@@ -153,11 +157,31 @@ class HigherTokenReported:
 
 
 @dataclass(slots=True)
-class JobCompleted:
-    """A report that the periodic job of ``role`` has finished the run that started at the Unix time ``wall_ms``."""
+class RunFinished:
+    """The function that ``StartRun`` called has returned, or has raised an exception."""
 
     role: str
-    wall_ms: int
+    outcome: Outcome
+
+
+@dataclass(slots=True)
+class GuardExpired:
+    """The running job of ``role`` has not reported progress in time."""
+
+    role: str
+
+
+@dataclass(slots=True)
+class RecordsSaved:
+    """``records`` have been merged into the file, which held ``previous``. This is also reported after a failure."""
+
+    records: Mapping[str, RunRecord]
+    previous: Mapping[str, RunRecord]
+
+
+@dataclass(slots=True)
+class JobsStopping:
+    """The member is about to stop, so no further run may start."""
 
 
 @dataclass(slots=True)
@@ -218,6 +242,7 @@ Command = (
     | Broadcast
 )
 """The events that change what this node publishes, and that it rejects while it has stopped."""
+JobEvent = JobAdded | RunFinished | GuardExpired | RecordsSaved | JobsStopping
 EngineEvent = (
     RoundDue
     | TimerDue
@@ -230,9 +255,8 @@ EngineEvent = (
     | GenerationNotPersisted
     | StartRequested
     | Command
-    | CandidacyRequested
+    | JobEvent
     | HigherTokenReported
-    | JobCompleted
     | ShutdownRequested
     | EnableRequested
     | SeedsChanged
@@ -316,6 +340,30 @@ class PersistGeneration:
 
 
 @dataclass(slots=True)
+class StartRun:
+    """Call the function of the job of ``role``, then report RunFinished."""
+
+    role: str
+    token: int
+    period_ms: int
+    attempt: int
+
+
+@dataclass(slots=True)
+class EndRun:
+    """Tell the running function of ``role`` to return, and cancel it if it is a coroutine."""
+
+    role: str
+
+
+@dataclass(slots=True)
+class SaveRecords:
+    """Merge ``records`` into the file of job runs, then report RecordsSaved."""
+
+    records: Mapping[str, RunRecord]
+
+
+@dataclass(slots=True)
 class Stop:
     """Stop this node immediately and without an announcement, because another node has its host id or address."""
 
@@ -351,6 +399,9 @@ Effect = (
     | Notify
     | Published
     | PersistGeneration
+    | StartRun
+    | EndRun
+    | SaveRecords
     | Stop
     | Count
     | Warn

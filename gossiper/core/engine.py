@@ -13,7 +13,8 @@ The engine delegates to these modules:
 * ``detection`` observes the members, and ``liveness`` decides from that which of them are alive.
 * ``dissemination`` pushes changes to all nodes immediately.
 * ``identity`` manages the local generation and the removal of nodes.
-* ``leadership`` and ``owners`` decide which member leads a role and which owns a key.
+* ``election`` and ``owners`` decide which member leads a role and which owns a key.
+* ``scheduler`` decides when a leader runs its job.
 * ``diagnostics`` warns about network and configuration problems between running nodes.
 """
 
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final
@@ -41,7 +43,6 @@ from gossiper.core.diagnostics import Diagnostics
 from gossiper.core.dissemination.rumours import RumourQueue
 from gossiper.core.dissemination.user_events import UserEvents
 from gossiper.core.effects import (
-    CandidacyRequested,
     Command,
     Count,
     Effect,
@@ -51,7 +52,7 @@ from gossiper.core.effects import (
     GenerationPersisted,
     HeartbeatReceived,
     HigherTokenReported,
-    JobCompleted,
+    JobEvent,
     LeaveRequested,
     Notify,
     Published,
@@ -69,15 +70,16 @@ from gossiper.core.effects import (
     Warn,
     WatchEnded,
 )
+from gossiper.core.election.leadership import Leadership
 from gossiper.core.endpoints import Networks
-from gossiper.core.events import EndpointReplaced, Event
+from gossiper.core.events import EndpointReplaced, Event, LeaderChanged
 from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
 from gossiper.core.failure_detector import NormalModel
 from gossiper.core.handlers import MessageHandlers
 from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.leadership import Leadership
+from gossiper.core.jobs.records import RunRecord
 from gossiper.core.lifecycle import Lifecycle, Phase
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import (
@@ -91,6 +93,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.owners import Owners
 from gossiper.core.quarantine import SavedPeer
+from gossiper.core.scheduler import Scheduler
 from gossiper.core.startup.identity import JoinRequest
 from gossiper.core.startup.search import Search
 from gossiper.core.state import ClusterState
@@ -99,6 +102,8 @@ from gossiper.errors import LifecycleError
 
 #: The maximum number of new seeds that are contacted as soon as the seed list changes. The rest is left to the rounds.
 NEW_SEEDS_CONTACTED_MAX: Final = 3
+#: After a longer pause, or one of half the suspicion timeout, a leader checks for a successor before it runs a job.
+REPLACEABLE_PAUSE_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,6 +120,7 @@ class EngineConfig:
     saved_peers: tuple[SavedPeer, ...] = ()
     """The peers that an earlier run has saved on disk."""
     saved_departures: tuple[Departure, ...] = ()
+    saved_runs: Mapping[str, RunRecord] = field(default_factory=dict)
     min_members: int = 1
     forget_seconds: float = math.inf
     quiet_keys: tuple[str, ...] = ()
@@ -165,6 +171,7 @@ class GossipEngine:
         self.lifecycle = Lifecycle(self.state, self.local)
         self.owners = Owners(self.state, self.lifecycle)
         self.leadership = Leadership(self.state, self.local, self.lifecycle, rng, min_members=config.min_members)
+        self.scheduler = Scheduler(self.state, self.local, self.leadership, config.saved_runs)
         digests = DigestExchange(self.state, self.detection, rng)
         former_peers = {peer.endpoint: peer.host_id for peer in config.saved_peers if peer.endpoint in self.state.table}
         self.search = Search(self.state, self.lifecycle, digests, config.join, former_peers)
@@ -245,9 +252,8 @@ class GossipEngine:
         # The view is now final for this event. The phase follows from it, and the local claims follow from both.
         self.lifecycle.update()
         changes = self.state.table.drain_events()
-        self.leadership.handle_events(changes)
-        leader_changes, leadership_effects = self.leadership.step()
-        effects += leadership_effects
+        leader_changes, role_effects = self._update_roles(event, changes)
+        effects += role_effects
         changes += self.state.table.drain_events()  # A claim is a change too, and is pushed in the same rumour.
         self.owners.handle_events(changes)
         effects += self._spread_changes(event, changes)
@@ -271,6 +277,10 @@ class GossipEngine:
             case SendFailed():
                 self.owners.review_unjudged()
                 return self._handlers.handle_failure(event)
+        if isinstance(event, JobEvent):
+            return self.scheduler.handle(event)
+        if isinstance(event, LeaveRequested) and not self.stopped:
+            return [*self.scheduler.prepare_shutdown(), *self._commands.handle(event)]
         if isinstance(event, Command):
             return self._commands.handle(event)
         return self._handle_local_event(event)
@@ -284,8 +294,8 @@ class GossipEngine:
                 return self.local.handle_persist_failure(event)
             case SeedsChanged(seeds):
                 return self._change_seeds(seeds)
-            case CandidacyRequested() | HigherTokenReported() | JobCompleted():
-                self.leadership.handle_command(event)
+            case HigherTokenReported(role, token):
+                self.leadership.record_stored_token(role, token)
             case ShutdownRequested() if not self.stopped:
                 return self._shut_down()
             case EnableRequested(generation):
@@ -305,6 +315,17 @@ class GossipEngine:
         if self.catch_up.due <= due:
             effects += map(self._handlers.start_exchange, self.catch_up.poll())
         return effects + self._probes.send_waiting()
+
+    def _update_roles(self, event: EngineEvent, changes: list[Event]) -> tuple[list[LeaderChanged], list[Effect]]:
+        """Decide on the local claims, and then on the jobs, which follow from them."""
+        if isinstance(event, ReplyReceived | SendFailed):
+            self.leadership.record_outcome(event)
+        self.leadership.handle_events(changes)
+        self.scheduler.handle_events(changes)
+        leader_changes, effects = self.leadership.step()
+        effects += self.scheduler.step(have_leaders_changed=bool(leader_changes))
+        effects += map(self._handlers.start_exchange, self.scheduler.take_exchange_peers())
+        return leader_changes, effects
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:
         """Queue rumours for what has changed, and adapt the digest exchanges and the failure detection to it."""
@@ -349,7 +370,8 @@ class GossipEngine:
             self._wake_at = math.inf
         due = self.rumours.due
         if not self.stopped:
-            due = min(due, self.detection.due, self.catch_up.due, self.leadership.due, self.lifecycle.due)
+            due = min(due, self.detection.due, self.catch_up.due, self.lifecycle.due)
+            due = min(due, self.leadership.due, self.scheduler.due)
         if due >= self._wake_at:
             return []
         self._wake_at = due
@@ -379,6 +401,7 @@ class GossipEngine:
         state.remove_expired()
         is_convicted = self.lifecycle.phase is Phase.ISOLATED and state.table.local.is_convicted
         self.leadership.start_round()
+        self.scheduler.start_round()
         self.owners.review_unjudged()
         effects += self._diagnostics.check(is_convicted=is_convicted, was_reached=self.lifecycle.was_reached)
         effects += self.local.persist_if_due()
@@ -413,7 +436,7 @@ class GossipEngine:
         return [SendHeartbeat(self._handlers.build_heartbeat(Heartbeat))] if self._handlers.is_watched else []
 
     def _start_exchanges(self) -> list[Effect]:
-        peers, last_peer = self.schedule.start_round(), self.leadership.peer_to_confirm
+        peers, last_peer = self.schedule.start_round(), self.leadership.contact.peer_to_confirm
         if last_peer is not None and last_peer not in peers:
             peers.append(last_peer)
         # If only a relay reaches the neighbors, they stay alive and stay neighbors, but no exchange with them works.
@@ -429,6 +452,9 @@ class GossipEngine:
     def _detect_pause(self) -> bool:
         """Record a delay if the current event arrives after a round was due. Return True if the health score rises."""
         now, score = self.state.now.monotonic, self.health.score
+        late_seconds = now - self._last_round_at - self.config.interval_ms / 1000
+        if late_seconds > min(REPLACEABLE_PAUSE_SECONDS, self.detection.base_timeout_seconds / 2):
+            self.leadership.contact.record_pause()
         if now > self._round_due and not self.stopped and self.health.record_delay(self._round_due, now):
             self._round_due = math.inf  # Record each pause only once.
         return self.health.score > score
@@ -444,6 +470,7 @@ class GossipEngine:
         self.state.table.drain_verdicts()
         changes = self.state.table.drain_events()
         self.leadership.handle_events(changes)
+        self.scheduler.handle_events(changes)
         return [*(Notify(change) for change in changes if not self._is_about_own_address(change)), *effects]
 
     def _is_about_own_address(self, event: Event) -> bool:
@@ -461,10 +488,9 @@ class GossipEngine:
         self._last_round_at = self.state.now.monotonic
 
     def _shut_down(self) -> list[Effect]:
-        effects = self.detection.stop()
+        effects = [*self.detection.stop(), *self.scheduler.prepare_shutdown()]
         self.catch_up.stop()
         if self.local.status not in SILENT_STATUSES:
-            self.leadership.publish_job_runs()
             effects += self._commands.announce_end(f"{Status.SHUTDOWN},true", {})
         self.local.stopped = True
         self._record_publishes(effects)

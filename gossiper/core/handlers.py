@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
-from gossiper.core.contact import Contact
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.detection.opinions import build_view_reply
 from gossiper.core.detection.probes import Probes
@@ -25,6 +24,7 @@ from gossiper.core.effects import (
     SendReply,
     Warn,
 )
+from gossiper.core.election.contact import Contact
 from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.exchange.schedule import ExchangeSchedule
@@ -196,6 +196,8 @@ class MessageHandlers:
             return []
         if not ack.bucket_checksums:
             self._lifecycle.record_exchange(is_complete=not ack.deferred)
+            if not ack.deferred:
+                self._contact.record_exchange()
         # A late reply shows a slow peer or link, even if the peer's own timers are punctual.
         delay_score = int(deadline_fraction * self._catch_up.get_deadline_factor(peer) / SLOW_CALL_FRACTION)
         score = max(ack.health_score, min(delay_score, HEALTH_SCORE_MAX))

@@ -86,7 +86,8 @@ class Member:
     state: LivenessState = LivenessState.UNKNOWN
     is_confirmed: bool = False
     """Whether the endpoint is known to exist, as described in ``EndpointView.confirmed``."""
-    was_alive: bool = False
+    alive_since: float = NEVER
+    """The time at which the member was last marked alive."""
     heartbeat_at: float = NEVER
     """The arrival of the latest heartbeat, which may have been old by then."""
     heartbeat_source: str = ""
@@ -113,6 +114,11 @@ class Member:
     def is_alive(self) -> bool:
         """Whether the member counts as alive, which includes being suspected."""
         return self.state in _ALIVE_STATES
+
+    @property
+    def was_alive(self) -> bool:
+        """Whether this node has ever marked the member alive."""
+        return self.alive_since > NEVER
 
     @property
     def is_admitted(self) -> bool:

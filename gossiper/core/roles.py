@@ -1,11 +1,13 @@
-"""Role names, and the format of LEADERSHIP and JOB_RUNS: JSON objects that map role names to integers."""
+"""Role names, and the format of LEADERSHIP and JOB_RUNS: JSON objects that map role names to lists of integers."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
+from gossiper.core.application_states import ApplicationState
+from gossiper.core.member import Member
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
 #: The application state whose value makes a member a candidate for that role.
@@ -14,18 +16,16 @@ ROLE_KEY: Final = "role"
 ROLE_SYNTAX: Final = f"1 to {ROLE_BYTES_MAX} bytes of printable text"
 
 
-def parse_role_numbers(value: str | None) -> dict[str, int]:
-    """Return the number of each role in a LEADERSHIP or JOB_RUNS value. Malformed entries are ignored."""
-    try:
-        content = json.loads(value) if value else {}
-    except (RecursionError, ValueError):
-        return {}
-    items = content.items() if isinstance(content, dict) and len(content) <= ROLES_PER_MEMBER_MAX + 1 else ()
-    return {
-        role: number
-        for role, number in items
-        if is_valid_role(role) and type(number) is int and 0 <= number <= TOKEN_MAX
-    }
+class Claim(NamedTuple):
+    """What a candidate publishes about one role. Only a leader has a ballot, a token and a side."""
+
+    ballot: int = 0
+    """The precedence among claims. It starts at the token, and rises when the leader overrules a smaller side."""
+    token: int = 0
+    side_size: int = 0
+    """The number of members that the leader reached when it chose the ballot, including itself."""
+    passed_token: int = 0
+    """The token of the last tenure that this member gave up because its job failed. It puts the member last in line."""
 
 
 def is_valid_role(role: str) -> bool:
@@ -33,13 +33,36 @@ def is_valid_role(role: str) -> bool:
     return role.isprintable() and 0 < len(role.encode()) <= ROLE_BYTES_MAX
 
 
-def format_role_numbers(numbers: Mapping[str, int]) -> str | None:
-    """Return the value for ``numbers``, or None if there are none."""
-    return json.dumps(numbers, ensure_ascii=False, separators=(",", ":"), sort_keys=True) if numbers else None
+def parse_rows(value: str | None, width: int, count_max: int = ROLES_PER_MEMBER_MAX + 1) -> dict[str, list[int]]:
+    """Return the ``width`` integers of each role. Malformed entries are ignored, as are more than ``count_max``."""
+    try:
+        content = json.loads(value) if value else {}
+    except (RecursionError, ValueError):
+        return {}
+    if not isinstance(content, dict) or len(content) > count_max:
+        return {}
+    return {role: row for role, row in content.items() if is_valid_role(role) and _is_row(row, width)}
 
 
-def merge_job_runs(values: Iterable[str | None]) -> str | None:
-    """Combine JOB_RUNS values, keeping the latest run of each role and the roles that ran most recently."""
-    runs = sorted((wall_ms, role) for value in values for role, wall_ms in parse_role_numbers(value).items())
-    latest_runs = {role: wall_ms for wall_ms, role in runs}
-    return format_role_numbers(dict(sorted(latest_runs.items(), key=lambda item: item[1])[-ROLES_PER_MEMBER_MAX:]))
+def _is_row(row: object, width: int) -> bool:
+    if not isinstance(row, list) or len(row) != width:
+        return False
+    return all(type(number) is int and 0 <= number <= TOKEN_MAX for number in row)
+
+
+def format_rows(rows: Mapping[str, tuple[int, ...]]) -> str | None:
+    """Return the value for ``rows``, or None if there are none."""
+    return json.dumps(rows, ensure_ascii=False, separators=(",", ":"), sort_keys=True) if rows else None
+
+
+def parse_claims(value: str | None) -> dict[str, Claim]:
+    """Return the claim of each role in a LEADERSHIP value."""
+    return {role: Claim(*row) for role, row in parse_rows(value, len(Claim._fields)).items()}
+
+
+def read_claims(member: Member) -> dict[str, Claim]:
+    """Return the claim of each role for which a member is a candidate."""
+    claims = parse_claims(member.get(ApplicationState.LEADERSHIP))
+    if is_valid_role(role := member.get(ROLE_KEY) or ""):
+        claims.setdefault(role, Claim())
+    return claims

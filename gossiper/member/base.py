@@ -14,9 +14,9 @@ from gossiper.core.effects import (
     RemoveRequested,
     StatusChangeRequested,
 )
+from gossiper.core.election.leadership import TOKEN_STEP_MAX
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
-from gossiper.core.leadership import TERM_STEP_MAX
 from gossiper.core.owners import Owner
 from gossiper.errors import NotRunningError
 from gossiper.limits import TOKEN_MAX
@@ -25,8 +25,10 @@ from gossiper.member.jobs import check_role
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import (
     FailureDetectorReport,
+    JobReport,
     NodeInfo,
     build_failure_detector_report,
+    build_job_reports,
 )
 from gossiper.member.runner import ProtocolRunner
 from gossiper.member.subscriptions import Subscription, Watch
@@ -288,7 +290,7 @@ class GossiperBase:
         """Find the member that leads ``role``.
 
         The candidates are the serving members that publish ``{"role": role}`` or have a job for the role. A leader
-        stays until it stops, fails or stops serving. This is not a lock: each side of a partition has its own leader.
+        stays until it stops, fails or stops serving. This is not a lock: a partition can have two leaders.
         Pass ``token`` to every write, and let the store reject all but the highest. See ``docs/leadership.md``.
 
         Args:
@@ -310,6 +312,17 @@ class GossiperBase:
 
         return self._read(find)
 
+    def jobs(self) -> tuple[JobReport, ...]:
+        """List the roles of the cluster. Any member can do this, whether or not it has the jobs.
+
+        Returns:
+            The leader, the latest run and the next run of each role that has a candidate, sorted by role.
+
+        Raises:
+            NotRunningError: The gossiper has not been started.
+        """
+        return self._read(lambda engine: build_job_reports(engine, self._runner.clock()))
+
     def report_higher_token(self, role: str, token: int) -> None:
         """Report that the store rejected a write because it holds a higher fencing token.
 
@@ -329,8 +342,8 @@ class GossiperBase:
         check_role(role)
         if isinstance(token, bool) or not isinstance(token, int):
             raise TypeError(f"token must be an int, got {type(token).__name__}")
-        if not 0 <= token <= TOKEN_MAX - TERM_STEP_MAX:
-            raise ValueError(f"token must be between 0 and {TOKEN_MAX - TERM_STEP_MAX}, got {token}")
+        if not 0 <= token <= TOKEN_MAX - TOKEN_STEP_MAX:
+            raise ValueError(f"token must be between 0 and {TOKEN_MAX - TOKEN_STEP_MAX}, got {token}")
         self._loop.call(self._runner.execute, HigherTokenReported(role, token))
 
     def events(self) -> Subscription:

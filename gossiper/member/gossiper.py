@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
 from gossiper.config import GossipConfig
@@ -25,11 +26,12 @@ from gossiper.errors import DeliveryError, LifecycleError, PublishError, Transpo
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
-from gossiper.member.jobs import TaskJobs, Tenure, ThreadJobs, check_period
+from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
 from gossiper.member.peer_views import collect_opinions
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, is_forked
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, system_clock
+from gossiper.member.runs import Run, Tenure
 from gossiper.member.watchdog import ApplicationWatchdog
 from gossiper.metrics import GossipMetrics
 from gossiper.seeds import ReloadResult
@@ -255,34 +257,50 @@ class AsyncGossiper(GossiperBase):
         return self.failure
 
     def run_periodically(
-        self, role: str, function: Callable[[int], Awaitable[object]], *, interval_seconds: float
+        self,
+        role: str,
+        function: Callable[[Run], Awaitable[object]],
+        *,
+        interval_seconds: float | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        timeout_seconds: float | None = None,
     ) -> None:
-        """Run ``function(token)`` once per period, on the one member that leads ``role``.
+        """Run ``function(run)`` once per period, on the one member that leads ``role``.
 
-        This makes the member a candidate for the role, and may be called before the start. The job runs in a task on
-        the event loop on which the gossiper was started. Periods are aligned to the Unix epoch, and a new leader runs
-        the job immediately unless it knows that a predecessor finished it in the current period. A run can be repeated
-        after a crash, and missed periods are not made up for. An exception is logged, and counts as a run.
+        This makes the member a candidate for the role, and may be called before the start. The job runs in
+        a task on the event loop on which the gossiper was started.
+
+        Each attempt is recorded on disk and on the peers before it starts. After an exception, a timeout or a crash,
+        the job is tried again after 10 seconds and once more after 60. Missed periods are logged, and are not made up
+        for. ``docs/leadership.md`` lists what can repeat or skip a run.
 
         Args:
             role: The name of the job, at most 64 bytes. It must be the same on all members.
-            function: A coroutine function that receives the fencing token. It is cancelled when the tenure ends.
-            interval_seconds: The length of a period, from 0.01 seconds to 366 days.
+            function: A coroutine function that receives the :class:`Run`. It is cancelled when the tenure ends.
+            interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
+                Unix epoch. A new job runs immediately.
+            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match.
+            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
+            timeout_seconds: The time after which an attempt is cancelled and has failed. Default: none.
 
         Raises:
-            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
-            ValueError: ``role`` or ``interval_seconds`` is invalid.
+            TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
+                ``interval_seconds`` and ``cron`` is given.
+            ValueError: An argument is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
             NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_leader_job(role, function, check_period(interval_seconds))
+        schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
+        self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], Awaitable[object]]) -> None:
         """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
 
         This makes the member a candidate for the role, and may be called before the start. The function runs in a task
         on the event loop on which the gossiper was started. If it raises an exception, that is logged and it is called
-        again after a second. If it returns, it is not called again until the next tenure.
+        again after 1 to 8 seconds, on another member after two failures. If it returns, it is not called again until
+        the next tenure.
 
         Args:
             role: The name of the role, at most 64 bytes.
@@ -611,6 +629,9 @@ class Gossiper(GossiperBase):
         If the next call does not arrive within ``within_seconds``, the node reports itself as up but not serving until
         the method is called again. The watchdog is inactive before the first call.
 
+        A call from the thread of a job guards only that run. If the next call is late, the run has timed out and the
+        role passes to another member, but the node keeps serving. The guard ends when the function returns.
+
         Args:
             within_seconds: The deadline for the next call, in seconds from now.
 
@@ -618,7 +639,7 @@ class Gossiper(GossiperBase):
             ValueError: ``within_seconds`` is not above 0.
         """
         within_seconds = arguments.check_seconds("within_seconds", within_seconds, allow_zero=False)
-        if self._runner.watchdog is not None:
+        if not self._jobs.guard_current_job(within_seconds) and self._runner.watchdog is not None:
             self._runner.watchdog.record_heartbeat(within_seconds)
 
     def start(self) -> None:
@@ -654,33 +675,51 @@ class Gossiper(GossiperBase):
                     atexit.unregister(self._stop_at_exit)
                 self._jobs.finish_callbacks()
 
-    def run_periodically(self, role: str, function: Callable[[int], object], *, interval_seconds: float) -> None:
-        """Run ``function(token)`` once per period, on the one member that leads ``role``.
+    def run_periodically(
+        self,
+        role: str,
+        function: Callable[[Run], object],
+        *,
+        interval_seconds: float | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        timeout_seconds: float | None = None,
+    ) -> None:
+        """Run ``function(run)`` once per period, on the one member that leads ``role``.
 
-        This makes the member a candidate for the role, and may be called before the start. The job runs in a thread of
-        its own. Periods are aligned to the Unix epoch, and a new leader runs the job immediately unless it knows that a
-        predecessor finished it in the current period. A run can be repeated after a crash, and missed periods are not
-        made up for. An exception is logged, and counts as a run.
+        This makes the member a candidate for the role, and may be called before the start. The job runs in
+        a thread of its own, which cannot be interrupted. A long job should return once ``run.is_active`` is False.
+
+        Each attempt is recorded on disk and on the peers before it starts. After an exception, a timeout or a crash,
+        the job is tried again after 10 seconds and once more after 60. Missed periods are logged, and are not made up
+        for. ``docs/leadership.md`` lists what can repeat or skip a run.
 
         Args:
             role: The name of the job, at most 64 bytes. It must be the same on all members.
-            function: A function that receives the fencing token. A run that has started is never interrupted.
-            interval_seconds: The length of a period, from 0.01 seconds to 366 days.
+            function: A function that receives the :class:`Run`.
+            interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
+                Unix epoch. A new job runs immediately.
+            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match.
+            timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
+            timeout_seconds: The time after which an attempt has failed. This member then does not lead the role until
+                the function has returned. Default: none.
 
         Raises:
-            TypeError: An argument has the wrong type, or ``function`` does not accept one argument.
-            ValueError: ``role`` or ``interval_seconds`` is invalid.
+            TypeError: An argument has the wrong type, ``function`` does not accept one argument, or not exactly one of
+                ``interval_seconds`` and ``cron`` is given.
+            ValueError: An argument is invalid.
             LifecycleError: This member already has a job for ``role``, or has jobs for 16 roles.
             NotRunningError: The gossiper has stopped.
         """
-        self._jobs.add_leader_job(role, function, check_period(interval_seconds))
+        schedule = build_schedule(interval_seconds, cron, timezone, self.config.interval_seconds)
+        self._jobs.add_leader_job(role, function, schedule, timeout_seconds)
 
     def run_while_leader(self, role: str, function: Callable[[Tenure], object]) -> None:
         """Run ``function(tenure)`` whenever this member becomes the leader of ``role``.
 
         This makes the member a candidate for the role, and may be called before the start. The function runs in a
-        thread of its own. If it raises an exception, that is logged and it is called again after a second. If it
-        returns, it is not called again until the next tenure.
+        thread of its own. If it raises an exception, that is logged and it is called again after 1 to 8 seconds, on
+        another member after two failures. If it returns, it is not called again until the next tenure.
 
         Args:
             role: The name of the role, at most 64 bytes.

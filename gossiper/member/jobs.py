@@ -8,86 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import UTC, tzinfo
 from typing import Any, Final
 
-from gossiper.core.effects import CandidacyRequested, JobCompleted
-from gossiper.core.events import LeaderChanged
-from gossiper.core.leadership import RUN_AHEAD_MS_MAX
+from gossiper.core.effects import JobAdded, JobsStopping, RunFinished
+from gossiper.core.jobs.records import Outcome
+from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule
 from gossiper.core.roles import ROLE_SYNTAX, is_valid_role
 from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.limits import ROLES_PER_MEMBER_MAX
-from gossiper.member.arguments import check_number, check_seconds
+from gossiper.member.arguments import check_number, check_seconds, check_text
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.runner import ProtocolRunner
+from gossiper.member.runs import Execution, RunQueue
 from gossiper.member.subscriptions import Subscription
+from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-#: The delay before a function of ``run_while_leader`` is called again after it raised an exception.
-RETRY_SECONDS: Final = 1.0
-#: The shortest and the longest period of a job.
-PERIOD_SECONDS_MIN: Final = 0.01
+#: The longest period of a job.
 PERIOD_SECONDS_MAX: Final = 366 * 86_400
-#: The longest time for which a periodic job sleeps without reading the wall clock, which may be adjusted.
-_CLOCK_CHECK_SECONDS: Final = 5.0
+#: The number of fields in a cron expression.
+_CRON_FIELD_COUNT: Final = 5
 #: How long a stopping member waits for a task to handle its cancellation.
 _CANCELLATION_SECONDS: Final = 0.1
-
-
-class Tenure:
-    """One uninterrupted period in which this member leads a role.
-
-    Attributes:
-        role: The name of the role.
-        token: The fencing token. Pass it to every write, so that the store can reject the writes of an earlier leader.
-    """
-
-    def __init__(self, role: str, token: int) -> None:
-        self.role: Final = role
-        self.token: Final = token
-        self._is_active = True
-        self._gate = threading.Lock()
-        """Locked until the tenure ends. Setting an ``Event`` would make the protocol thread wait for a lock."""
-        self._gate.acquire()
-
-    def __repr__(self) -> str:
-        return f"<Tenure {self.role!r} token={self.token}{'' if self.is_active else ' ended'}>"
-
-    @property
-    def is_active(self) -> bool:
-        """True if this member still leads, as far as it knows. Only the store can be certain."""
-        return self._is_active
-
-    def sleep(self, seconds: float) -> bool:
-        """Block the current thread for ``seconds``, or until the tenure ends. With asyncio, use ``asyncio.sleep``.
-
-        Args:
-            seconds: The maximum time to wait, in seconds.
-
-        Returns:
-            True if the tenure is still active.
-
-        Raises:
-            TypeError: ``seconds`` is not a number.
-            ValueError: ``seconds`` is negative or NaN.
-        """
-        seconds = check_seconds("seconds", seconds)
-        if self._is_active and self._gate.acquire(timeout=seconds):
-            self._end()  # this wakes the next sleeper
-        return self._is_active
-
-    def _end(self) -> None:
-        self._is_active = False
-        with suppress(RuntimeError):  # it has already ended
-            self._gate.release()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -95,46 +48,16 @@ class _Job:
     function: Callable[[Any], Any]
     role: str | None = None
     """The role on whose leader the function runs, or None for an event callback."""
-    period_seconds: float | None = None
+    schedule: Schedule | None = None
+    timeout_seconds: float = math.inf
 
     @property
     def name(self) -> str:
         return "event callback" if self.role is None else f"job {self.role!r}"
 
 
-_current_job: Final[ContextVar[_Job]] = ContextVar("current_job")
-
-
-class _TenureTracker:
-    """Follows the local tenures of one role. The runner calls :meth:`put` as it does for a subscription."""
-
-    def __init__(self, role: str) -> None:
-        self._role = role
-        self._tenure: Tenure | None = None
-        self.changes: Final = Subscription()
-        """An item for each change of the tenure. It is closed when the member stops."""
-
-    @property
-    def tenure(self) -> Tenure | None:
-        """The active tenure, or None if this member does not lead."""
-        return self._tenure if self._tenure is not None and not self.changes.is_closed else None
-
-    def put(self, event: object) -> None:
-        """End or begin a tenure if ``event`` changes the leader of the role."""
-        if isinstance(event, LeaderChanged) and event.role == self._role and not self.changes.is_closed:
-            self._end_tenure()
-            is_local = event.leader is not None and event.leader.is_local
-            self._tenure = Tenure(event.role, event.leader.token) if event.leader and is_local else None
-            self.changes.put(event)
-
-    def close(self) -> None:
-        """End the tenure, and begin no further one."""
-        self.changes.close()
-        self._end_tenure()
-
-    def _end_tenure(self) -> None:
-        if self._tenure is not None:
-            self._tenure._end()  # noqa: SLF001 - Applications must not end a tenure.
+#: The job whose function is running in this thread or task, and its call unless it is an event callback.
+_current_call: Final[ContextVar[tuple[_Job | None, Execution | None]]] = ContextVar("call", default=(None, None))
 
 
 class _Jobs:
@@ -146,21 +69,27 @@ class _Jobs:
         self._runner, self._loop, self._subscribe = runner, loop, subscribe
         self._lock = threading.RLock()
         self._jobs: list[_Job] = []
-        self._sources: list[Subscription | _TenureTracker] = []
+        self._queues: dict[_Job, RunQueue] = {}
         self._is_started = self._is_stopped = False
-        self._runs: dict[_Job, int] = {}
-        """The Unix time in milliseconds at which each periodic run that is in progress began."""
 
     def add_callback(self, callback: Callable[[Any], Any]) -> None:
         """Call ``callback`` for every event."""
         self._check_function("callback", callback, may_be_plain=True)
         self._add(_Job(callback))
 
-    def add_leader_job(self, role: str, function: Callable[[Any], Any], period_seconds: float | None = None) -> None:
-        """Run ``function`` on the leader of ``role``, periodically or else once per tenure."""
+    def add_leader_job(
+        self,
+        role: str,
+        function: Callable[[Any], Any],
+        schedule: Schedule | None = None,
+        timeout_seconds: float | None = None,
+    ) -> None:
+        """Run ``function`` on the leader of ``role``, by ``schedule`` or else once per tenure."""
         check_role(role)
         self._check_function("function", function, may_be_plain=False)
-        self._add(_Job(function, role, period_seconds))
+        if timeout_seconds is not None:
+            timeout_seconds = check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
+        self._add(_Job(function, role, schedule, timeout_seconds or math.inf))
 
     def _check_function(self, argument: str, function: Callable[[Any], Any], *, may_be_plain: bool) -> None:
         """Check that ``function`` would really run when it is called with one argument.
@@ -215,55 +144,48 @@ class _Jobs:
                 self._start_job(job)
 
     def _start_job(self, job: _Job) -> None:
-        source = self._subscribe() if job.role is None else self._loop.call(self._track, job.role)
-        self._sources.append(source)
-        self._spawn(job, source)
+        if job.role is None:
+            self._spawn(job, self._subscribe())
+            return
+        queue = self._queues[job] = self._loop.call(
+            self._register, JobAdded(job.role, job.schedule, job.timeout_seconds)
+        )
+        self._spawn(job, queue)
 
-    def _track(self, role: str) -> _TenureTracker:
-        """Become a candidate for ``role``, and follow its tenures. This runs on the protocol loop."""
-        runner, tracker = self._runner, _TenureTracker(role)
-        runner.execute(CandidacyRequested(role))
-        tracker.put(LeaderChanged(role, runner.engine.leadership.leaders.get(role)))
-        runner.subscribe(tracker)
-        return tracker
+    def _register(self, request: JobAdded) -> RunQueue:
+        """Become a candidate for a role. This runs on the protocol loop."""
+        queue = self._runner.job_queues[request.role] = RunQueue(request.schedule)
+        self._runner.execute(request)
+        return queue
 
-    def _spawn(self, job: _Job, source: Subscription | _TenureTracker) -> None:
+    def _spawn(self, job: _Job, source: Subscription | RunQueue) -> None:
         raise NotImplementedError
 
-    def _end_tenures(self) -> None:
-        # A job that stops its own member cannot return before the handover, and every successor would repeat it.
-        if (job := _current_job.get(None)) in self._runs:
-            self._record_run(job, self._runs[job])
+    def _stop_scheduling(self) -> None:
+        """Start no further run, and end the functions that would not return by themselves."""
         with self._lock:
             self._is_stopped = True
-            for source in self._sources:
-                if isinstance(source, _TenureTracker):
-                    source.close()
+            queues = dict(self._queues)
+        if queues:
+            self._loop.call(self._runner.report, JobsStopping())
+        # A job that stops its own member cannot return before the handover, and every successor would repeat it.
+        job, execution = _current_call.get()
+        if job in queues and execution is not None and job.schedule is not None:
+            self._finish(job, execution, has_succeeded=True)
+        for job, queue in queues.items():
+            queue.stop_consumer()
+            if job.schedule is None:
+                queue.deactivate()
 
-    def _find_delay(self, job: _Job) -> tuple[float, int]:
-        """Return the seconds until a periodic job is due, and the current Unix time in milliseconds.
-
-        A job is due once in each period of the wall clock, unless this or an earlier leader has run it in that period.
-        """
-        now_ms, period_ms = self._runner.clock().wall_ms, 1000 * (job.period_seconds or 0.0)
-        last_run_ms = self._runner.engine.leadership.job_runs.get(job.role or "", 0)
-        # A run that is far in the future means that a clock is wrong, or was set back.
-        if now_ms // period_ms > last_run_ms // period_ms or last_run_ms - now_ms > min(period_ms, RUN_AHEAD_MS_MAX):
-            return 0.0, now_ms
-        return min(_CLOCK_CHECK_SECONDS, ((last_run_ms // period_ms + 1) * period_ms - now_ms + 1) / 1000), now_ms
-
-    @contextmanager
-    def _track_run(self, job: _Job, wall_ms: int) -> Iterator[None]:
-        """Record a periodic run when it ends, unless it is cancelled."""
-        self._runs[job] = wall_ms
-        try:
-            yield
-        finally:
-            del self._runs[job]
-        self._record_run(job, wall_ms)
-
-    def _record_run(self, job: _Job, wall_ms: int) -> None:
-        self._loop.call(self._runner.dispatch, JobCompleted(job.role or "", wall_ms))
+    def _finish(self, job: _Job, execution: Execution, *, has_succeeded: bool) -> None:
+        """Report the end of a call to the engine."""
+        outcome = Outcome.SUCCEEDED if has_succeeded else Outcome.FAILED
+        # A function that was asked to return, and knows it, has probably left its work unfinished.
+        if execution.was_cut_short:
+            outcome = Outcome.INTERRUPTED
+        if not execution.is_finished:
+            execution.is_finished = True
+            self._loop.call(self._runner.report, RunFinished(job.role or "", outcome))
 
     def _report_failure(self, job: _Job, error: BaseException) -> None:
         self._runner.metrics.increment("gossiper_job_failures_total")
@@ -280,14 +202,24 @@ class ThreadJobs(_Jobs):
         super().__init__(runner, loop, subscribe)
         self._threads: dict[threading.Thread, _Job] = {}
 
-    def _spawn(self, job: _Job, source: Subscription | _TenureTracker) -> None:
+    def _spawn(self, job: _Job, source: Subscription | RunQueue) -> None:
         run = self._run_callback if job.role is None else self._run_leader_job
         thread = threading.Thread(target=run, args=(job, source), name=f"gossiper {job.name}", daemon=True)
         thread.start()
         self._threads[thread] = job
 
-    def _call(self, job: _Job, argument: object) -> bool:
-        _current_job.set(job)
+    def guard_current_job(self, within_seconds: float) -> bool:
+        """Expect the job of this thread to call again within ``within_seconds``. Return False outside of a job."""
+        job, execution = _current_call.get()
+        if job not in self._queues or execution is None or self._runner.watchdog is None:
+            return False
+        if execution.guard is None:
+            execution.guard = ApplicationWatchdog(self._runner.watchdog.poll_interval_seconds)
+        execution.guard.record_heartbeat(within_seconds)
+        return True
+
+    def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
+        _current_call.set((job, execution))
         try:
             if inspect.iscoroutine(result := job.function(argument)):
                 result.close()
@@ -301,28 +233,15 @@ class ThreadJobs(_Jobs):
         for event in subscription:
             self._call(job, event)
 
-    def _run_leader_job(self, job: _Job, tracker: _TenureTracker) -> None:
-        served = None
-        for _ in tracker.changes:
-            if (tenure := tracker.tenure) is None or tenure is served:
-                continue
-            served = tenure
-            while tenure.is_active:
-                if job.period_seconds is None:
-                    if self._call(job, tenure):
-                        break
-                    tenure.sleep(RETRY_SECONDS)
-                    continue
-                delay_seconds, now_ms = self._find_delay(job)
-                if delay_seconds:
-                    tenure.sleep(delay_seconds)
-                else:
-                    with self._track_run(job, now_ms):
-                        self._call(job, tenure.token)
+    def _run_leader_job(self, job: _Job, queue: RunQueue) -> None:
+        for execution in queue:
+            if not execution.is_finished:
+                has_succeeded = execution.argument.is_active and self._call(job, execution.argument, execution)
+                self._finish(job, execution, has_succeeded=has_succeeded)
 
     def end_leader_jobs(self) -> None:
-        """End the tenures, and give the running jobs the grace period to finish before a successor takes over."""
-        self._end_tenures()
+        """Start no further run, and give the running jobs the grace period to finish before a successor takes over."""
+        self._stop_scheduling()
         self._join([thread for thread, job in self._threads.items() if job.role is not None])
 
     def finish_callbacks(self) -> None:
@@ -356,19 +275,17 @@ class TaskJobs(_Jobs):
         self._application_loop = asyncio.get_running_loop()
         super().start()
 
-    def _spawn(self, job: _Job, source: Subscription | _TenureTracker) -> None:
+    def _spawn(self, job: _Job, source: Subscription | RunQueue) -> None:
         def create_task() -> None:
             work = (
-                self._run_leader_job(job, source)
-                if isinstance(source, _TenureTracker)
-                else self._run_callback(job, source)
+                self._run_leader_job(job, source) if isinstance(source, RunQueue) else self._run_callback(job, source)
             )
             self._tasks[asyncio.create_task(work, name=f"gossiper {job.name}")] = job
 
         self._application_loop.call_soon_threadsafe(create_task)
 
-    async def _call(self, job: _Job, argument: object) -> bool:
-        _current_job.set(job)
+    async def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
+        _current_call.set((job, execution))
         try:
             if isinstance(result := job.function(argument), Awaitable):
                 await result
@@ -384,38 +301,37 @@ class TaskJobs(_Jobs):
         async for event in subscription:
             await self._call(job, event)
 
-    async def _run_leader_job(self, job: _Job, tracker: _TenureTracker) -> None:
-        served, work = None, set[asyncio.Task[None]]()
+    async def _run_leader_job(self, job: _Job, queue: RunQueue) -> None:
+        work = set[asyncio.Task[None]]()
         try:
-            async for _ in tracker.changes:
-                if tracker.tenure is served or tracker.changes.is_closed:
-                    continue
-                await _cancel(work)
-                served = tracker.tenure
-                work = set() if served is None else {asyncio.create_task(self._serve(job, served))}
-            # The member is stopping, and cancels this task after the grace period.
-            if work and (job in self._runs or job is self._stopping_job):
+            async for execution in queue:
+                await _cancel(work)  # The engine has ended that call, or it has finished.
+                if not execution.is_finished and execution.argument.is_active:
+                    work = {asyncio.create_task(self._execute(job, execution))}
+                    await asyncio.sleep(0)  # A task that is cancelled before it has started would report nothing.
+                else:
+                    self._finish(job, execution, has_succeeded=False)
+            # If the member is stopping, it cancels this task after the grace period.
+            is_periodic_run = job.schedule is not None and self._is_stopped
+            if work and (is_periodic_run or job is self._stopping_job):
                 await asyncio.wait(work)
         finally:
             await _cancel(work)
 
-    async def _serve(self, job: _Job, tenure: Tenure) -> None:
-        while tenure.is_active:
-            if job.period_seconds is None:
-                if await self._call(job, tenure):
-                    return
-                await asyncio.sleep(RETRY_SECONDS)
-                continue
-            delay_seconds, now_ms = self._find_delay(job)
-            if not delay_seconds:
-                with self._track_run(job, now_ms):
-                    await self._call(job, tenure.token)
-            await asyncio.sleep(delay_seconds)
+    async def _execute(self, job: _Job, execution: Execution) -> None:
+        has_succeeded = False
+        try:
+            has_succeeded = await self._call(job, execution.argument, execution)
+        except asyncio.CancelledError:
+            execution.was_cancelled = True
+            raise
+        finally:
+            self._finish(job, execution, has_succeeded=has_succeeded)
 
     async def end_leader_jobs(self) -> None:
-        """End the tenures, and give the running jobs the grace period to finish before a successor takes over."""
-        self._stopping_job = self._stopping_job or _current_job.get(None)
-        self._end_tenures()
+        """Start no further run, and give the running jobs the grace period to finish before a successor takes over."""
+        self._stopping_job = self._stopping_job or _current_call.get()[0]
+        self._stop_scheduling()
         await self._wait([task for task, job in self._tasks.items() if job.role is not None])
 
     async def finish_callbacks(self) -> None:
@@ -455,15 +371,56 @@ def check_role(role: str) -> None:
         raise ValueError(f"role must be {ROLE_SYNTAX}, got {role!r}")
 
 
-def check_period(interval_seconds: float) -> float:
-    """Return ``interval_seconds`` if it is a valid period for a job.
+def build_schedule(
+    interval_seconds: float | None, cron: str | None, timezone: str | tzinfo | None, gossip_interval_seconds: float
+) -> Schedule:
+    """Return the schedule for the arguments of ``run_periodically``.
 
     Raises:
-        TypeError: It is not a number.
-        ValueError: It is out of range.
+        TypeError: An argument has the wrong type, or the combination is invalid.
+        ValueError: An argument is out of range, malformed or unknown.
     """
-    if not PERIOD_SECONDS_MIN <= check_number("interval_seconds", interval_seconds) <= PERIOD_SECONDS_MAX:
+    if (interval_seconds is None) == (cron is None):
+        raise TypeError("pass either interval_seconds or cron")
+    if cron is not None:
+        return _build_cron_schedule(check_text("cron", cron), _load_timezone(timezone))
+    if timezone is not None:
+        raise TypeError("timezone requires cron, because intervals are aligned to the Unix epoch")
+    # Every run is announced to the whole cluster, and a member can publish only a few times per gossip interval.
+    seconds = check_number("interval_seconds", interval_seconds)
+    if not gossip_interval_seconds <= seconds <= PERIOD_SECONDS_MAX:
         raise ValueError(
-            f"interval_seconds must be between {PERIOD_SECONDS_MIN} and {PERIOD_SECONDS_MAX}, got {interval_seconds}"
+            f"interval_seconds must be between the gossip interval ({gossip_interval_seconds:g}) and "
+            f"{PERIOD_SECONDS_MAX}, got {seconds:g}; for more frequent work, use run_while_leader"
         )
-    return float(interval_seconds)
+    return IntervalSchedule(round(1000 * seconds))
+
+
+def _load_timezone(timezone: str | tzinfo | None) -> tzinfo:
+    # The default is not the local zone, which may differ between the members.
+    if timezone is None or isinstance(timezone, tzinfo):
+        return timezone or UTC
+    import zoneinfo  # noqa: PLC0415 - most members have no cron job
+
+    name = check_text("timezone", timezone)
+    try:
+        return zoneinfo.ZoneInfo(name)
+    except (zoneinfo.ZoneInfoNotFoundError, OSError, ValueError):
+        raise ValueError(
+            f"timezone must be a name such as 'Europe/Paris', got {name!r}; if the system has no time zone database, "
+            "install the package tzdata"
+        ) from None
+
+
+def _build_cron_schedule(expression: str, timezone: tzinfo) -> CronSchedule:
+    from cronsim import CronSimError  # noqa: PLC0415 - most members have no cron job
+
+    schedule = CronSchedule(expression, timezone)
+    # Libraries disagree on whether a sixth field is the first or the last, and on its meaning.
+    if len(expression.split()) != _CRON_FIELD_COUNT:
+        raise ValueError(f"cron must have five fields (minute, hour, day, month, weekday), got {expression!r}")
+    try:
+        schedule.find_period(round(1000 * time.time()))
+    except (CronSimError, StopIteration, ValueError) as error:
+        raise ValueError(f"invalid cron expression {expression!r}: {str(error) or 'it never matches'}") from None
+    return schedule

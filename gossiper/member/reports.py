@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Any, Final
 
 from gossiper.core.detection.base import Silence
@@ -16,12 +17,16 @@ from gossiper.core.events import (
     EndpointRestarted,
     Event,
     EventsMissed,
+    Leader,
     LeaderChanged,
     LocalStopped,
     StateChanged,
 )
+from gossiper.core.jobs.records import Outcome, RunRecord
+from gossiper.core.jobs.schedule import to_datetime
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, UserEvent
+from gossiper.core.scheduler import compute_delay
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
@@ -62,6 +67,64 @@ class FailureDetectorReport:
     """The seconds left after a local pause in which no endpoint is convicted. Monitors need no such grace period."""
     endpoints: tuple[PhiReport, ...]
     """The reports for all endpoints except the local one, sorted by endpoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobReport:
+    """The leader of a role and the latest run of its job, as far as this node knows. All times are in UTC."""
+
+    role: str
+    leader: Leader | None
+    outcome: str = ""
+    """The state of the latest attempt, or an empty string if none is known.
+
+    It is "running", "succeeded", "failed", "timed_out", "interrupted", "lost", or "abandoned" if the period has no
+    attempt left. A new cron job is "scheduled".
+    """
+    attempt: int = 0
+    started_at: datetime | None = None
+    """The start of the latest attempt."""
+    period: datetime | None = None
+    """The period of the latest attempt. It is None for a function of ``run_while_leader``."""
+    next_run_at: datetime | None = None
+    """The earliest time of the next attempt of a periodic job. It is in the past if the job is late."""
+    overdue_seconds: float = 0.0
+    """The time since a periodic job was first due without having succeeded. It is 0 during a punctual first attempt."""
+
+
+def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
+    """Return a report for each role that has a candidate, sorted by role."""
+    records, reports = engine.scheduler.records, []
+    for role in engine.scheduler.roles:
+        report = JobReport(role, engine.leadership.leaders.get(role))
+        if (record := records.highest.get(role)) is not None:
+            report = _describe_run(report, record, now.wall - (now.monotonic - records.changed_at[role]), now)
+        reports.append(report)
+    return tuple(reports)
+
+
+def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now: Now) -> JobReport:
+    started_at = to_datetime(record.started_ms) if record.attempt else None
+    report = replace(
+        report, outcome=Outcome(record.outcome).name.lower(), attempt=record.attempt, started_at=started_at
+    )
+    if not record.next_ms:
+        return report
+    next_run_ms, owed_ms = record.next_ms, record.owed_ms
+    is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms == record.period_ms
+    if is_punctual or record.outcome in (Outcome.SCHEDULED, Outcome.SUCCEEDED):
+        owed_ms = record.next_ms
+    if not record.is_settled and record.outcome != Outcome.RUNNING:
+        next_run_ms = min(next_run_ms, round(1000 * (changed_wall + compute_delay(record, record.period_ms))))
+    # Nobody records the loss of an attempt while the role has no leader.
+    if is_punctual and report.leader is None:
+        owed_ms = record.period_ms
+    return replace(
+        report,
+        period=to_datetime(record.period_ms) if record.attempt else None,
+        next_run_at=to_datetime(next_run_ms),
+        overdue_seconds=max(0.0, now.wall - owed_ms / 1000),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,9 +28,11 @@ from gossiper.core.effects import (
     Disconnect,
     Effect,
     EnableRequested,
+    EndRun,
     EngineEvent,
     GenerationNotPersisted,
     GenerationPersisted,
+    GuardExpired,
     HealthChangeRequested,
     Notify,
     OpenWatch,
@@ -39,11 +41,13 @@ from gossiper.core.effects import (
     Published,
     RequestReceived,
     RoundDue,
+    SaveRecords,
     SeedsChanged,
     Send,
     SendHeartbeat,
     SendReply,
     ShutdownRequested,
+    StartRun,
     Stop,
     TimerDue,
     WakeAt,
@@ -67,6 +71,7 @@ from gossiper.errors import (
 from gossiper.explain.recorder import Recorder
 from gossiper.member.calls import Calls
 from gossiper.member.engine_access import EngineAccess
+from gossiper.member.job_records import RecordFile
 from gossiper.member.persistence import (
     MemberFiles,
     affects_saved_peers,
@@ -75,6 +80,7 @@ from gossiper.member.persistence import (
     select_gone_states,
 )
 from gossiper.member.reports import log_event
+from gossiper.member.runs import RunQueue
 from gossiper.member.startup import (
     StartupResult,
     build_engine_config,
@@ -130,6 +136,7 @@ class ProtocolRunner:
         self.config = config
         self.clock = clock
         self.metrics = metrics
+        self._record_file = RecordFile(config, clock, is_simulated=transport is not None)
         self.tls = self.credentials if transport is None else None
         """The credentials of the gRPC transport, or None for plaintext and for a transport of a test."""
         if transport is None:
@@ -164,6 +171,8 @@ class ProtocolRunner:
         """The active subscriptions. They are numbered so that events are delivered in a deterministic order."""
         self.watchdog: ApplicationWatchdog | None = None
         """The application watchdog. It is set before startup if the protocol runs in a dedicated thread."""
+        self.job_queues: dict[str, RunQueue] = {}
+        """The queue through which each role's thread or task receives its runs."""
         self._health = HealthChangeRequested(serving=True, reason="")
         """The health that the application reported most recently."""
         self._stall_reason = ""
@@ -281,6 +290,7 @@ class ProtocolRunner:
             self.running = True
             self._startup_done.set()
             await self._gossip()
+            await self._record_file.flush(self.config.shutdown_grace_seconds)
             await self._store_peers()
         except Exception as error:
             if self._startup_result is not None:
@@ -289,8 +299,11 @@ class ProtocolRunner:
         finally:
             self.running = False
             self._fail_pending_publishes("the gossiper stopped before the values were published")
+            self._record_file.cancel()
             for subscription in tuple(self.subscriptions.values()):
                 subscription.close()
+            for queue in self.job_queues.values():
+                queue.close()
             try:
                 await self.transport.stop(self.config.shutdown_grace_seconds)
             finally:
@@ -312,6 +325,7 @@ class ProtocolRunner:
         departures = await asyncio.to_thread(self.files.load_departures)
         endpoint = choose_endpoint(config, await self.transport.start(self._handle_request), self.tls)
         engine_config = build_engine_config(config, endpoint, identity, decode_saved_peers(saved_states), departures)
+        engine_config = replace(engine_config, saved_runs=await self._record_file.load())
         engine = self._engine = GossipEngine(engine_config, rng=self._rng, now=self.clock())
         self.recorder = Recorder(engine)
         self.calls = Calls(
@@ -406,13 +420,16 @@ class ProtocolRunner:
             self.calls.close_idle_connections(now)
 
     async def _run_watchdog(self, watchdog: ApplicationWatchdog) -> None:
-        """Publish a health change whenever the application stalls or recovers."""
+        """Publish a health change whenever the application stalls or recovers, and time out the jobs that stall."""
         due_at = self.clock().monotonic
         while True:
             # On a fixed schedule, a poll shares its wakeup with a round. Missed polls are not repeated.
             now, interval_seconds = self.clock().monotonic, watchdog.poll_interval_seconds
             due_at += interval_seconds * max(1, math.ceil((now - due_at) / interval_seconds + 0.5))
             await asyncio.sleep(due_at - now)
+            for role, queue in self.job_queues.items():
+                if queue.poll_guard():
+                    self.dispatch(GuardExpired(role))
             stall_reason = watchdog.poll()
             if stall_reason != self._stall_reason:
                 with suppress(GossipError):  # gossip is disabled, or the node is leaving
@@ -566,7 +583,7 @@ class ProtocolRunner:
                 self.transport.send_heartbeat(heartbeat)
             case WakeAt(monotonic):
                 delay_seconds = max(0.0, monotonic - self.clock().monotonic)
-                asyncio.get_running_loop().call_later(delay_seconds, self._on_timer)
+                asyncio.get_running_loop().call_later(delay_seconds, self.report, TimerDue())
             case Notify(event):
                 self._notify(event)
             case Published(ticket, version):
@@ -575,6 +592,10 @@ class ProtocolRunner:
                     future.set_result(version)
             case PersistGeneration(generation):
                 self.calls.spawn(self._persist_generation(generation), name="persist generation")
+            case StartRun(role) | EndRun(role):
+                self.job_queues[role].execute(effect)
+            case SaveRecords(records):
+                self._record_file.save(records, self.report)
             case Stop(reason):
                 self.failure = reason
                 self._stop_requested.set()
@@ -583,13 +604,13 @@ class ProtocolRunner:
             case Warn(key, text):
                 self._warn(key, text)
 
-    def _on_timer(self) -> None:
+    def report(self, event: EngineEvent) -> None:
+        """Pass an event to the engine, unless the node has stopped."""
         if self.running:
-            self.dispatch(TimerDue())
+            self.dispatch(event)
 
     def _on_seeds_changed(self, result: ReloadResult) -> None:
-        if self.running:  # During the search, supply_seeds passes them on.
-            self.dispatch(SeedsChanged(result.seeds))
+        self.report(SeedsChanged(result.seeds))  # During the search, supply_seeds passes them on.
 
     def _notify(self, event: Event) -> None:
         log_event(event)

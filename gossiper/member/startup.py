@@ -197,8 +197,6 @@ def _build_initial_values(
         ApplicationState.INTERNAL_ADDRESS_AND_PORT: endpoint,
         ApplicationState.STATUS: config.initial_status,
     }
-    if inheritance.job_runs is not None:
-        values[ApplicationState.JOB_RUNS] = inheritance.job_runs
     if inheritance.rejoined_generation:
         values[ApplicationState.REJOINED] = str(inheritance.rejoined_generation)
     if inheritance.replaces is not None:

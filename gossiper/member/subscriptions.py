@@ -41,7 +41,7 @@ class Subscriber(Protocol):
         """Accept no further events."""
 
 
-class _Queue(Generic[T]):
+class ItemQueue(Generic[T]):
     """A queue that passes items from the protocol thread to a single consumer in any thread or event loop.
 
     It has no lock, so a consumer that is held up at any point cannot block the producer. The producer adds an item and
@@ -139,10 +139,10 @@ class _Queue(Generic[T]):
 
 #: Strong references to the queues that tasks are waiting on. The gossiper references its subscriptions only weakly, so
 #: a waiting task could otherwise be garbage collected.
-_awaited_queues: Final[set[_Queue[Any]]] = set()
+_awaited_queues: Final[set[ItemQueue[Any]]] = set()
 
 
-class Subscription(_Queue[Event]):
+class Subscription(ItemQueue[Event]):
     """An iterator that yields events for the current members, and then every change until the gossiper stops.
 
     A subscription ends when it is closed or no longer referenced, for example after a ``break`` out of ``async for

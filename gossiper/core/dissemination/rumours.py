@@ -96,9 +96,10 @@ URGENT_KEYS: Final = frozenset(
         ApplicationState.REPLACES,
         ApplicationState.HEALTH,
         ApplicationState.LEADERSHIP,
+        ApplicationState.JOB_RUNS,
     }
 )
-QUIET_KEYS: Final = frozenset({ApplicationState.LOAD, ApplicationState.JOB_RUNS})
+QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
 
 Push = GossipDigestAck2 | Rumour | Farewell
 """The requests whose replies acknowledge an entry."""

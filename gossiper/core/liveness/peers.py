@@ -7,7 +7,8 @@ It runs from ``TRANSITIONS``. Monitors and gossiped heartbeats are two sources o
    The highest verdict wins. An admission takes effect immediately. A conviction from elsewhere does not mark a live
    member down until ``detection.monitors`` has accepted it.
 3. A generation that has announced its end never becomes alive again.
-4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted.
+4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted,
+   unless a role has no leader without it.
 5. Events are emitted after the change.
 
 Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation numbers of SWIM (Das et al., 2002).
@@ -112,6 +113,7 @@ class PeerLiveness:
         absent: The peers that are not alive.
         investigations: The evidence against each member that is PROBING or SUSPECT.
         slow: The peers whose last reply had a positive health score.
+        is_irreplaceable: A function that returns True if a role has no leader without the member.
     """
 
     def __init__(self, table: EndpointTable, overlay: Overlay, on_change: Callable[[Member], None]) -> None:
@@ -119,6 +121,7 @@ class PeerLiveness:
         self.absent: dict[Member, None] = {}
         self.investigations: dict[Member, Investigation] = {}
         self.slow: dict[Member, None] = {}
+        self.is_irreplaceable: Callable[[Member], bool] = lambda _member: False
         self._table, self._overlay, self._on_change = table, overlay, on_change
 
     def add(self, member: Member, *, is_confirmed: bool) -> None:
@@ -202,7 +205,7 @@ class PeerLiveness:
         else:
             self.live.pop(member, None)
         if member.is_alive and not was_alive:
-            member.is_confirmed = member.was_alive = True
+            member.is_confirmed, member.alive_since = True, self._table.now.monotonic
             del self.absent[member]
             self._overlay.add(member)
         elif was_alive and not member.is_alive:
@@ -288,7 +291,7 @@ class PeerLiveness:
         """Return the seconds for which a convicted member must keep replying before this node readmits it."""
         count = min(member.conviction_count, len(PROBATION_INTERVALS))
         # Only a majority imposes a probation. Two sides that held each other down would both keep a leader.
-        if count <= 1 or self._measure_flapping()[1] >= 1 / 2:
+        if count <= 1 or self._measure_flapping()[1] >= 1 / 2 or self.is_irreplaceable(member):
             return 0.0
         seconds = self._to_seconds(PROBATION_INTERVALS[count - 1])
         if member.state is LivenessState.RECOVERING:

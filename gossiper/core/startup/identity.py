@@ -22,7 +22,6 @@ from gossiper.core.application_states import (
 from gossiper.core.departures import parse_rejoined
 from gossiper.core.liveness.peers import RUNNING_INTERVALS
 from gossiper.core.member import Member
-from gossiper.core.roles import merge_job_runs
 from gossiper.core.state import ClusterState
 from gossiper.errors import JoinError
 
@@ -53,8 +52,6 @@ class Inheritance:
     """The application states of that generation."""
     replaces: str | None
     """The value of REPLACES to publish."""
-    job_runs: str | None
-    """The value of JOB_RUNS to publish."""
     rejoined_generation: int
     """The generation in which this node last rejoined, or 0 if it never has."""
     is_replacement: bool
@@ -214,7 +211,6 @@ class IdentityCheck:
             host_id_generation=0 if last_run is None else last_run.generation,
             previous_values={} if last_run is None else dict(state.table.get_view(last_run).metadata),
             replaces=self._build_replaces(replaced, superseded),
-            job_runs=merge_job_runs([member.get(ApplicationState.JOB_RUNS) for member in superseded]),
             rejoined_generation=self._get_rejoined_generation(),
             is_replacement=replaced is not None,
         )

@@ -388,6 +388,9 @@ class Search:
             return max(seconds, self._request.timeout_seconds - self._waited_seconds)
         if has_seed_sources:
             return seconds
+        # Every worker listens on a port of the range before it scans, so one of any two has found the other.
+        if self.targets.is_scanning and not (self.targets.skipped or self.targets.former_peers):
+            return 0.0
         return to_wait_seconds(LOCAL_ALONE_INTERVALS, self._interval_seconds) if peers else 0.0
 
     def _list_warnings(self) -> list[Effect]:

@@ -1,0 +1,92 @@
+"""What this node's recent calls show about its contact with the cluster.
+
+Liveness alone is not enough. A node that cannot send still receives heartbeats, a node that receives too few votes
+keeps its suspects for ever, and a node that wakes from a pause considers everything unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from gossiper.core.application_states import Status
+from gossiper.core.member import NEVER, Member
+from gossiper.core.state import ClusterState
+from gossiper.core.versions import to_wait_seconds
+
+#: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
+SILENCE_INTERVALS: Final = 10
+#: How long a peer must have been alive to count for this node's side of a partition that is healing.
+STEADY_INTERVALS: Final = 10
+#: How long a digest exchange shows that the view is current.
+CURRENT_INTERVALS: Final = 2
+#: How long no exchange shows that after a pause. The peer may have been paused too, as on a host that was frozen.
+PAUSE_INTERVALS: Final = 5
+_MEMBER_STATUSES: Final = (Status.NORMAL, Status.LEAVING)
+
+
+class Contact:
+    """The last reply that this node has received from any peer, and its last digest exchange."""
+
+    def __init__(self, state: ClusterState, min_members: int) -> None:
+        self._state, self._min_members = state, min_members
+        self._interval_seconds = state.table.local.interval_seconds
+        self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, self._interval_seconds)
+        self._replied_at = state.now.monotonic
+        self._last_peer: str | None = None
+        self._exchanged_at = self._resumed_at = NEVER
+
+    def record_reply(self, peer: str | None) -> None:
+        """Record that a peer has replied, so a link works in both directions. None only restarts the silence."""
+        self._replied_at, self._last_peer = self._state.now.monotonic, peer
+
+    def record_exchange(self) -> None:
+        """Record that a peer has just sent everything that this node lacked."""
+        self._exchanged_at = self._state.now.monotonic
+
+    def record_pause(self) -> None:
+        """Record that this process was paused for so long that its peers may have replaced it."""
+        self._resumed_at = self._state.now.monotonic
+
+    @property
+    def is_view_current(self) -> bool:
+        """Whether this node would know if another member had taken over one of its roles."""
+        peers, now = self._state.peers, self._state.now.monotonic
+        if not (peers.live or peers.investigations):
+            return True
+        if self._exchanged_at < self._resumed_at + PAUSE_INTERVALS * self._interval_seconds:
+            return False
+        return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
+
+    def find_steady_peers(self) -> set[Member]:
+        """Return the live members that have neither joined nor returned recently."""
+        peers = self._state.peers
+        since = self._state.now.monotonic - to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
+        return {member for member in peers.live if member.alive_since < since and member.status in _MEMBER_STATUSES}
+
+    # -- min_members -------------------------------------------------------------------------------------------------
+
+    @property
+    def peer_to_confirm(self) -> str | None:
+        """The peer that replied last, if this node is about to count as cut off. Random choices can miss that peer."""
+        is_late = self._state.now.monotonic - self._replied_at > self._silence_seconds / 2
+        return self._last_peer if self._min_members > 1 and is_late and not self.is_cut_off else None
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node needs peers, but none has replied for long. Messages may still pass in one direction."""
+        return self._min_members > 1 and self._state.now.monotonic - self._replied_at > self._silence_seconds
+
+    def describe_missing_members(self) -> str:
+        """Return a message if this node is in contact with fewer than ``min_members``, or else an empty string."""
+        if self._min_members == 1 or (count := self._count_members()) >= self._min_members:
+            return ""
+        return f"in contact with {count} member(s), but min_members is {self._min_members}"
+
+    def _count_members(self) -> int:
+        if self.is_cut_off:
+            return 1
+        state = self._state
+        since = state.now.monotonic - self._silence_seconds
+        recent_suspects = (member for member in state.peers.investigations if member.running_at > since)
+        members = {state.table.local, *state.peers.live, *recent_suspects}
+        return sum(member.status in _MEMBER_STATUSES for member in members)

@@ -1,0 +1,445 @@
+"""Leadership: at most one claim per role prevails, and it carries a fencing token.
+
+A member is a candidate for a role if it publishes that role under the key "role", or has registered a job for it. It
+publishes its claims under the key LEADERSHIP. All transitions of the local claims are made in this module, and these
+invariants hold:
+
+1. Only a running claimant is named as the leader of a role.
+2. A token is constant for its whole tenure, and is higher than every token that its claimant had seen for the role. A
+   store that keeps the highest token therefore never returns to a tenure after it has accepted a higher one.
+3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. It takes a role
+   from a silent leader only if half of the recent members agree (see ``poll``).
+4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
+5. A claimant that meets a higher ballot withdraws, unless it has stayed in contact with more members than the other.
+   It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.
+
+This is fencing, not mutual exclusion: both sides of a long partition have a leader unless ``min_members`` prevents it.
+
+Sources: Kleppmann, "How to do distributed locking" (2016) for fencing tokens, and rendezvous hashing (Thaler and
+Ravishankar, 1998) for the order in which candidates claim.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from gossiper.core.application_states import ApplicationState, Status
+from gossiper.core.effects import Count, Effect, ReplyReceived, SendFailed, Warn
+from gossiper.core.election.contact import Contact
+from gossiper.core.election.poll import Polls
+from gossiper.core.events import EndpointReplaced, Event, Leader, LeaderChanged, StateChanged
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.lifecycle import Lifecycle, Phase
+from gossiper.core.member import NEVER, Member
+from gossiper.core.messages import ViewRequest
+from gossiper.core.roles import ROLE_KEY, Claim, format_rows, is_valid_role, read_claims
+from gossiper.core.state import ClusterState
+from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
+from gossiper.limits import TOKEN_MAX
+
+#: The largest random step that is added to a token. Without it, both sides of a partition would choose the same token
+#: whenever the highest known one is ahead of their clocks.
+TOKEN_STEP_MAX: Final = 2**20
+#: The delay per rank before a candidate claims, so that a candidate that never claims blocks nobody.
+RANK_DELAY_INTERVALS: Final = 2
+#: The further delay of the first claim for a role, in which members that start together learn of each other.
+FIRST_CLAIM_DELAY_INTERVALS: Final = 0.5
+#: The longest delay before a leader whose token the store rejects claims again. The delay doubles, because two leaders
+#: would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
+RECLAIM_DELAY_INTERVALS_MAX: Final = 64
+#: How long a leader waits for the answers to a poll before it resigns.
+POLL_WAIT_INTERVALS: Final = 1
+#: The keys whose changes can affect who leads.
+_RELEVANT_KEYS: Final = frozenset(
+    {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.STATUS, ApplicationState.HEALTH}
+)
+
+
+@dataclass(slots=True)
+class _Candidacy:
+    """The local node's state for one role."""
+
+    claim: Claim = field(default_factory=Claim)
+    highest_ballot: int = 0
+    """The highest ballot that was seen in a claim, or token that the application has reported."""
+    stored_token: int = 0
+    """The highest token that the application has reported from its store."""
+    vacant_since: float = math.inf
+    """The time since which this node has been eligible and has known of no running claimant."""
+    claimed_at: float = NEVER
+    reclaim_at: float = math.inf
+    """The time at which this node claims again, because ``stored_token`` is above its own."""
+    reclaim_delay_intervals: int = 1
+    busy_until: float = NEVER
+    """The time until which a run of the job keeps the role, although the member is not serving."""
+
+
+class Leadership:
+    """Tracks the claims of all members, and makes and withdraws the local ones.
+
+    Attributes:
+        leaders: The current leader of each role that has one.
+        due: The monotonic time at which :meth:`step` must be called, even if nothing else happens.
+    """
+
+    def __init__(
+        self, state: ClusterState, local: LocalEndpoint, lifecycle: Lifecycle, rng: Random, *, min_members: int
+    ) -> None:
+        self._state, self._local, self._lifecycle, self._rng = state, local, lifecycle, rng
+        self.contact = Contact(state, min_members)
+        self._polls = Polls(state)
+        self._phase = lifecycle.phase
+        self._interval_seconds = local.interval_ms / 1000
+        self.leaders: dict[str, Leader] = {}
+        self.due = math.inf
+        self._job_roles: set[str] = set()
+        self._suspended_roles: set[str] = set()
+        """The roles whose job cannot run on this member at present."""
+        self._candidacies: dict[str, _Candidacy] = {}
+        self._claims: dict[str, dict[Member, Claim]] = {}
+        """The claim of each peer that is a candidate, by role."""
+        self._last_leaders: dict[str, Member] = {}
+        self._has_majority = True
+        self._needs_step = True
+        state.peers.is_irreplaceable = self._is_irreplaceable
+
+    @property
+    def has_undelivered_resignation(self) -> bool:
+        """Whether this node has resigned because no peer replies. No exchange can deliver that, but a push may."""
+        if not self.contact.is_cut_off:
+            return False
+        return any(not each.claim.token and each.claimed_at > NEVER for each in self._candidacies.values())
+
+    def list_roles(self) -> list[str]:
+        """Return the roles for which this node knows a candidate, whether or not that is alive."""
+        return sorted({*self._claims, *self._candidacies})
+
+    def get_token(self, role: str) -> int:
+        """Return the token of the local tenure, or 0 if this node does not lead ``role``."""
+        leader = self.leaders.get(role)
+        return leader.token if leader is not None and leader.is_local else 0
+
+    def may_start_work(self, role: str) -> bool:
+        """Return True if this node leads ``role``, and is not about to resign or to change its token."""
+        if not (self.get_token(role) and self._has_majority and self._is_serving(self._state.table.local)):
+            return False
+        claim, stored_token = self._candidacies[role].claim, self._candidacies[role].stored_token
+        return claim.token > 0 and claim.token >= stored_token
+
+    # -- input -------------------------------------------------------------------------------------------------------
+
+    def add_role(self, role: str) -> None:
+        """Become a candidate for ``role``, because this node has a job for it."""
+        self._job_roles.add(role)
+        self._needs_step = True
+
+    def set_suspended(self, role: str, *, is_suspended: bool) -> None:
+        """Withdraw the candidacy for ``role``, or restore it."""
+        if is_suspended != (role in self._suspended_roles):
+            self._suspended_roles ^= {role}
+            self._wake()
+
+    def set_busy(self, role: str, until: float) -> None:
+        """Keep ``role`` until the monotonic time ``until``, even if this member stops serving."""
+        if role in self._candidacies:
+            self._candidacies[role].busy_until = until
+            self._needs_step = True
+
+    def pass_on(self, role: str) -> bool:
+        """Resign from ``role`` and go to the end of the line. Return False if no other candidate could take over."""
+        if not ((token := self.get_token(role)) and self._list_substitutes(role)):
+            return False
+        self._candidacies[role].claim, self._candidacies[role].reclaim_at = Claim(passed_token=token), math.inf
+        self._wake()
+        return True
+
+    def record_stored_token(self, role: str, token: int) -> None:
+        """Record that the application's store holds ``token``, and rejects lower ones."""
+        if (candidacy := self._candidacies.get(role)) is not None:
+            candidacy.stored_token = max(candidacy.stored_token, token)
+            candidacy.highest_ballot = max(candidacy.highest_ballot, token)
+            self._needs_step = True
+
+    def record_outcome(self, event: ReplyReceived | SendFailed) -> None:
+        """Count the reply to a poll, or its failure. Other calls are ignored."""
+        if isinstance(event.request, ViewRequest):
+            self._polls.record_outcome(event, event.request.endpoint)
+            self._needs_step = True
+
+    def _wake(self) -> None:
+        self.due = self._state.now.monotonic
+
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Update the known claims from changes to the cluster view."""
+        for event in events:
+            if isinstance(event, StateChanged) and _RELEVANT_KEYS.isdisjoint(event.keys):
+                continue
+            if (endpoint := getattr(event, "endpoint", self._state.endpoint)) != self._state.endpoint:
+                self._read_claims(endpoint)
+            if isinstance(event, EndpointReplaced):
+                self._drop_former_members()
+            self._needs_step = True
+
+    def _read_claims(self, endpoint: str) -> None:
+        member = self._state.table.get(endpoint)
+        if member is None:
+            return
+        claims = read_claims(member)
+        for role in self._claims.keys() - claims.keys():
+            self._claims[role].pop(member, None)
+        for role, claim in claims.items():
+            self._claims.setdefault(role, {})[member] = claim
+            if (candidacy := self._candidacies.get(role)) is not None:
+                candidacy.highest_ballot = max(candidacy.highest_ballot, claim.ballot)
+
+    def _drop_former_members(self) -> None:
+        """Drop the claims of members that were forgotten or have restarted. Until then, they count as stopped."""
+        table, claims_by_role = self._state.table, {}
+        for role, claims in self._claims.items():
+            if current := {member: claim for member, claim in claims.items() if table.get(member.endpoint) is member}:
+                claims_by_role[role] = current
+        self._claims = claims_by_role
+        self._last_leaders = {role: member for role, member in self._last_leaders.items() if role in claims_by_role}
+
+    def start_round(self) -> None:
+        """Schedule a check of what depends on time."""
+        self._needs_step |= bool(self._candidacies or self._claims)
+        self._drop_former_members()
+
+    # -- decisions ---------------------------------------------------------------------------------------------------
+
+    def step(self) -> tuple[list[LeaderChanged], list[Effect]]:
+        """Make or withdraw the local claims that are due, and return the changes of leaders and other effects."""
+        if not self._is_step_due():
+            return [], []
+        self._needs_step, self._phase, self.due = False, self._lifecycle.phase, math.inf
+        self._update_candidacies()
+        running_claims = self._find_running_claims()
+        effects: list[Effect] = []
+        for role, candidacy in self._candidacies.items():
+            effects += self._decide(role, candidacy, running_claims.get(role, {}))
+        effects += self._polls.send()
+        self.due = min(self.due, self._polls.due)
+        self._publish_claims()
+        return self._name_leaders(running_claims), effects
+
+    def _is_step_due(self) -> bool:
+        is_stopping = self._local.stopped and bool(self.leaders)
+        is_time = self.due <= self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
+        return self._needs_step or is_stopping or is_time or self._phase is not self._lifecycle.phase
+
+    def _update_candidacies(self) -> None:
+        table = self._state.table
+        published_role = table.get_view(table.local).get(ROLE_KEY) or ""
+        roles = sorted({*self._job_roles, *filter(is_valid_role, [published_role])})
+        for role in self._candidacies.keys() - roles:
+            del self._candidacies[role]
+        for role in roles:
+            if role not in self._candidacies:
+                ballots = [claim.ballot for claim in self._claims.get(role, {}).values()]
+                self._candidacies[role] = _Candidacy(highest_ballot=max(ballots, default=0))
+
+    def _find_running_claims(self) -> dict[str, dict[Member, Claim]]:
+        """Return the claims of the peers that lead as far as this node knows, by role."""
+        running_claims: dict[str, dict[Member, Claim]] = {}
+        if self._local.stopped:
+            return running_claims
+        for role, claims in self._claims.items():
+            for member, claim in claims.items():
+                if claim.token and self._holds_claims(member):
+                    running_claims.setdefault(role, {})[member] = claim
+        return running_claims
+
+    def _holds_claims(self, member: Member) -> bool:
+        """Return True if a claimant is alive, or is known to be running although this node cannot reach it.
+
+        A claimant that nobody can reach withdraws its claim by itself. One that only this node cannot reach remains
+        the leader, because two members that kept displacing each other would both be useless.
+        """
+        if member.is_alive:
+            return True
+        # The cluster does not convict a member because of one bad link.
+        if member.is_convicted or not self._state.peers.is_running(member):
+            return False
+        self.due = min(self.due, self._state.peers.get_running_until(member))
+        return True
+
+    def _decide(self, role: str, candidacy: _Candidacy, rivals: Mapping[Member, Claim]) -> list[Effect]:
+        """Apply the invariants to one role."""
+        is_leader = bool(candidacy.claim.token)
+        obstacle = self._find_obstacle(role, candidacy)
+        if obstacle is None and is_leader:
+            obstacle = self._check_majority() or self._meet_rivals(candidacy, rivals)
+        if obstacle is not None or (rivals and not is_leader):
+            candidacy.claim = Claim(passed_token=candidacy.claim.passed_token)
+            candidacy.vacant_since, candidacy.reclaim_at, candidacy.busy_until = math.inf, math.inf, NEVER
+            return [Warn(f"resign {role}", f"resigning from {role!r}: {obstacle}")] if is_leader and obstacle else []
+        return self._renew_token(role, candidacy) if is_leader else self._fill_vacancy(role, candidacy)
+
+    def _find_obstacle(self, role: str, candidacy: _Candidacy) -> str | None:
+        """Return None if this node is eligible. Otherwise return the reason, which is empty if it needs no warning."""
+        local = self._state.table.local
+        if self._local.stopped or local.status != Status.NORMAL:
+            return ""
+        if role in self._suspended_roles:
+            return "its job has timed out, but the function has not returned"
+        if self._lifecycle.phase is not Phase.MEMBER:
+            return "the other members cannot reach this one"
+        # A job that blocks the event loop would otherwise cost its member the role, and be cancelled again and again.
+        if not self._is_serving(local) and self._has_come(candidacy.busy_until):
+            reason = self._state.table.get_view(local).health_reason
+            return f"this member is not serving: {reason}" if reason else ""
+        return self.contact.describe_missing_members() or None
+
+    def _is_serving(self, member: Member) -> bool:
+        return member.status == Status.NORMAL and self._state.table.get_view(member).serving
+
+    def _check_majority(self) -> str | None:
+        tally = self._polls.tally(self._state.table.local)
+        self._has_majority = tally.is_won
+        # The missing members may only have exited, which the first answers show.
+        started_at = self._state.now.monotonic - tally.age_seconds
+        wait_seconds = to_wait_seconds(POLL_WAIT_INTERVALS, self._interval_seconds)
+        if tally.is_won or not self._has_come(started_at + wait_seconds):
+            return None
+        return f"it reaches only {tally.supporters} of the {tally.voters} recent members"
+
+    def _meet_rivals(self, candidacy: _Candidacy, rivals: Mapping[Member, Claim]) -> str | None:
+        """Overrule the higher claims, or return the reason why this node gives way to one of them."""
+        steady_peers, side_sizes = set[Member](), []
+        for member, claim in rivals.items():
+            if (claim.ballot, member.endpoint) < (candidacy.claim.ballot, self._state.endpoint):
+                continue
+            steady_peers = steady_peers or self.contact.find_steady_peers()
+            side_size = 1 + len(steady_peers)
+            # A node that was paused has not noticed that it lost the rival's side, and still counts those members.
+            if member in steady_peers:
+                side_size -= claim.side_size
+            if side_size <= claim.side_size or candidacy.highest_ballot >= TOKEN_MAX:
+                return f"{member.endpoint} has taken the role over"
+            side_sizes.append(side_size)
+        if side_sizes:
+            candidacy.highest_ballot += 1
+            candidacy.claim = candidacy.claim._replace(ballot=candidacy.highest_ballot, side_size=min(side_sizes))
+        return None
+
+    def _fill_vacancy(self, role: str, candidacy: _Candidacy) -> list[Effect]:
+        candidacy.vacant_since = min(candidacy.vacant_since, self._state.now.monotonic)
+        intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role, candidacy)
+        if not candidacy.highest_ballot:
+            intervals += FIRST_CLAIM_DELAY_INTERVALS
+        if not self._has_come(candidacy.vacant_since + intervals * self._interval_seconds):
+            return []
+        subject = self._find_silent_leader(role) or self._state.table.local
+        if not self._polls.tally(subject).is_won:
+            return []
+        self._has_majority = True
+        return self._claim(role, candidacy, self._polls.count_side(subject))
+
+    def _find_silent_leader(self, role: str) -> Member | None:
+        """Return the last leader of a vacant role, unless it is known to have stopped, restarted or resigned."""
+        member = self._last_leaders.get(role)
+        if member is None or member.is_stopped or self._state.table.get(member.endpoint) is not member:
+            return None
+        return member if self._claims.get(role, {}).get(member, Claim()).token else None
+
+    def _renew_token(self, role: str, candidacy: _Candidacy) -> list[Effect]:
+        """Start a new tenure if the store rejects the current token."""
+        if candidacy.stored_token <= candidacy.claim.token:
+            return []
+        now = self._state.now.monotonic
+        if candidacy.reclaim_at == math.inf:
+            if now - candidacy.claimed_at > 2 * RECLAIM_DELAY_INTERVALS_MAX * self._interval_seconds:
+                candidacy.reclaim_delay_intervals = 1
+            candidacy.reclaim_at = now + candidacy.reclaim_delay_intervals * self._interval_seconds
+            candidacy.reclaim_delay_intervals = min(2 * candidacy.reclaim_delay_intervals, RECLAIM_DELAY_INTERVALS_MAX)
+        if not self._has_come(candidacy.reclaim_at):
+            return []
+        return self._claim(role, candidacy, self._polls.count_side(self._state.table.local))
+
+    def _claim(self, role: str, candidacy: _Candidacy, side_size: int) -> list[Effect]:
+        now = self._state.now
+        token = max(candidacy.highest_ballot, round(now.wall * 1e6)) + self._rng.randint(1, TOKEN_STEP_MAX)
+        if token > TOKEN_MAX:
+            text = f"cannot lead the role {role!r}: its next token {token} would exceed {TOKEN_MAX}"
+            return [Warn(f"token {role}", text)]
+        candidacy.claim = Claim(token, token, side_size, candidacy.claim.passed_token)
+        candidacy.highest_ballot = token
+        candidacy.claimed_at, candidacy.vacant_since, candidacy.reclaim_at = now.monotonic, math.inf, math.inf
+        return [Count("gossiper_leadership_claims_total")]
+
+    def _has_come(self, time: float) -> bool:
+        if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
+            return True
+        self.due = min(self.due, time)
+        return False
+
+    # -- candidates --------------------------------------------------------------------------------------------------
+
+    def _list_substitutes(self, role: str) -> list[Member]:
+        """Return the live peers that could lead ``role``."""
+        live_peers = self._state.peers.live
+        return [member for member in self._claims.get(role, {}) if member in live_peers and self._is_serving(member)]
+
+    def _find_rank(self, role: str, candidacy: _Candidacy) -> int:
+        """Return the number of eligible peers that claim ``role`` before this node."""
+
+        def get_position(endpoint: str, claim: Claim) -> tuple[int, int]:
+            return claim.passed_token, -xxh3_64_intdigest(f"{role} {endpoint}".encode())
+
+        position = get_position(self._state.endpoint, candidacy.claim)
+        return sum(
+            get_position(member.endpoint, self._claims[role][member]) < position
+            for member in self._list_substitutes(role)
+        )
+
+    def _is_irreplaceable(self, member: Member) -> bool:
+        """Return True if a member that is not alive could lead a role for which no other candidate is available."""
+        for role, claims in self._claims.items():
+            if member not in claims or role in self.leaders or self._list_substitutes(role):
+                continue
+            if role not in self._candidacies or not self._is_serving(self._state.table.local):
+                return self._is_serving(member)
+        return False
+
+    # -- output ------------------------------------------------------------------------------------------------------
+
+    def _publish_claims(self) -> None:
+        local, claims = self._state.table.local, {}
+        for role, candidacy in self._candidacies.items():
+            # The key "role" already shows the other candidacies.
+            if role not in self._suspended_roles and (candidacy.claim != Claim() or role in self._job_roles):
+                claims[role] = candidacy.claim
+        value = format_rows(claims)
+        if value != local.get(ApplicationState.LEADERSHIP) and not (self._local.stopped or local.is_stopped):
+            self._local.publish_managed({ApplicationState.LEADERSHIP: value})
+
+    def _name_leaders(self, running_claims: Mapping[str, Mapping[Member, Claim]]) -> list[LeaderChanged]:
+        """Update ``leaders``, and return an event for each role whose leader or token has changed."""
+        table, changes = self._state.table, []
+        for role in sorted({*running_claims, *self._candidacies, *self.leaders}):
+            old = self.leaders.get(role)
+            member, token = self._choose_leader(role, running_claims.get(role, {}))
+            if member is None:
+                self.leaders.pop(role, None)
+            elif old is None or (old.endpoint, old.token) != (member.endpoint, token):
+                self.leaders[role] = Leader(table.get_view(member), token, member is table.local)
+                self._last_leaders[role] = member
+            if self.leaders.get(role) is not old:
+                changes.append(LeaderChanged(role, self.leaders.get(role)))
+        return changes
+
+    def _choose_leader(self, role: str, claims: Mapping[Member, Claim]) -> tuple[Member | None, int]:
+        if role in self._candidacies and (token := self._candidacies[role].claim.token):
+            return self._state.table.local, token
+        # The claimants settle a conflict among themselves. Until then, a returning member must not seem to have won.
+        member = self._last_leaders.get(role)
+        if member is None or member not in claims:
+            member = max(claims, key=lambda claimant: (claims[claimant].ballot, claimant.endpoint), default=None)
+        return member, 0 if member is None else claims[member].token

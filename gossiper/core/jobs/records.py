@@ -1,0 +1,166 @@
+"""The record of the latest run of each job, and how it spreads.
+
+These invariants hold:
+
+1. Records are totally ordered, and every member keeps the highest. Within a period, a success is the highest.
+2. A member publishes a record under the key JOB_RUNS if it leads the role, or if nobody else publishes one as high. The
+   record therefore outlives the member that wrote it.
+3. A record from too far in the future is ignored, so that a wrong clock does not stop a job for long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationState
+from gossiper.core.events import Event, StateChanged
+from gossiper.core.member import Member
+from gossiper.core.roles import format_rows, parse_rows
+from gossiper.core.state import ClusterState
+from gossiper.limits import JOB_RECORDS_MAX, ROLES_PER_MEMBER_MAX
+
+#: How far a period may be ahead of the local clock, unless the period itself is longer.
+AHEAD_MS_MAX: Final = 60_000
+#: The latest time in a record, which is in the year 9000. Later ones cannot be shown as dates.
+_TIME_MS_MAX: Final = 222_000_000_000_000
+
+
+class Outcome(IntEnum):
+    """The state of an attempt. A later state is higher."""
+
+    SCHEDULED = 0
+    """A new cron job waits for its first period."""
+    RUNNING = 1
+    LOST = 2
+    """The member that ran it has crashed or is unreachable."""
+    INTERRUPTED = 3
+    """The member that ran it has stopped or lost the role."""
+    TIMED_OUT = 4
+    FAILED = 5
+    ABANDONED = 6
+    """The last attempt of the period has not succeeded either."""
+    SUCCEEDED = 7
+
+
+class RunRecord(NamedTuple):
+    """The latest attempt of a job. Fields that end in ``_ms`` are Unix times in milliseconds."""
+
+    period_ms: int
+    """The start of the period. A job without a schedule starts a new period with each attempt."""
+    attempt: int
+    outcome: int
+    token: int
+    """The token of the leader that wrote the record."""
+    next_ms: int
+    """The start of the next period, or 0 if the job has no schedule."""
+    started_ms: int
+    owed_ms: int
+    """The start of the first period since the last success."""
+    crash_count: int
+    """The number of consecutive attempts that were lost soon after their start."""
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """The key by which records are compared."""
+        return (self.period_ms, self.outcome == Outcome.SUCCEEDED, *self)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the period needs no further attempt."""
+        return self.outcome in (Outcome.SCHEDULED, Outcome.ABANDONED, Outcome.SUCCEEDED)
+
+    def is_plausible(self, now_ms: int) -> bool:
+        """Return False if the record was written with a clock that was far ahead of ``now_ms``."""
+        return self.period_ms - now_ms <= max(AHEAD_MS_MAX, self.next_ms - self.period_ms)
+
+
+def parse_records(value: str | None, count_max: int = ROLES_PER_MEMBER_MAX) -> dict[str, RunRecord]:
+    """Return the record of each role in a JOB_RUNS value. Malformed entries are ignored."""
+    records = {role: RunRecord(*row) for role, row in parse_rows(value, len(RunRecord._fields), count_max).items()}
+    return {role: record for role, record in records.items() if _is_valid(record)}
+
+
+def _is_valid(record: RunRecord) -> bool:
+    times_ms = (record.period_ms, record.next_ms, record.started_ms, record.owed_ms)
+    return record.outcome <= max(Outcome) and max(times_ms) <= _TIME_MS_MAX
+
+
+def merge_records(sources: Iterable[Mapping[str, RunRecord]], now_ms: int) -> dict[str, RunRecord]:
+    """Return the highest plausible record of each role, for the ``JOB_RECORDS_MAX`` roles that matter the longest."""
+    highest: dict[str, RunRecord] = {}
+    for records in sources:
+        for role, record in records.items():
+            if record.is_plausible(now_ms) and (role not in highest or record.order > highest[role].order):
+                highest[role] = record
+    roles = sorted(highest, key=lambda role: (-_get_end_ms(highest[role]), role))
+    return {role: highest[role] for role in roles[:JOB_RECORDS_MAX]}
+
+
+def _get_end_ms(record: RunRecord) -> int:
+    return max(record.period_ms, record.next_ms)
+
+
+class RunRecords:
+    """The highest records that this node knows.
+
+    Attributes:
+        highest: The record of each role. The dict is replaced and never changed.
+        changed_at: The monotonic time at which this node learned of each record.
+    """
+
+    def __init__(self, state: ClusterState) -> None:
+        self.highest: dict[str, RunRecord] = {}
+        self.changed_at: dict[str, float] = {}
+        self._state = state
+        self._published: dict[Member, dict[str, RunRecord]] = {}
+        """The records that each peer publishes."""
+
+    def handle_events(self, events: Iterable[Event]) -> bool:
+        """Read the records that peers have published, and return True if there were any."""
+        has_changed = False
+        for event in events:
+            if isinstance(event, StateChanged) and ApplicationState.JOB_RUNS not in event.keys:
+                continue
+            member = self._state.table.get(getattr(event, "endpoint", ""))
+            if member is None or member is self._state.table.local or ApplicationState.JOB_RUNS not in member.values:
+                continue
+            self._published[member] = parse_records(member.get(ApplicationState.JOB_RUNS))
+            self.merge(self._published[member])
+            has_changed = True
+        return has_changed
+
+    def merge(self, *sources: Mapping[str, RunRecord]) -> None:
+        """Keep those of the records in ``sources`` that are higher than the known ones."""
+        self._replace(merge_records((self.highest, *sources), self._state.now.wall_ms))
+
+    def _replace(self, highest: dict[str, RunRecord]) -> None:
+        changed_at = dict.fromkeys(highest, self._state.now.monotonic)
+        for role, record in highest.items():
+            if record == self.highest.get(role):
+                changed_at[role] = self.changed_at[role]
+        self.highest, self.changed_at = highest, changed_at
+
+    def start_round(self, current_roles: Collection[str]) -> None:
+        """Apply changes of the clock, and drop the old records of roles that are not among ``current_roles``."""
+        table, now_ms = self._state.table, self._state.now.wall_ms
+        self._published = {peer: each for peer, each in self._published.items() if table.get(peer.endpoint) is peer}
+        highest = merge_records((self.highest, *self._published.values()), now_ms)
+        for role in highest.keys() - current_roles:
+            if _get_end_ms(highest[role]) < now_ms - 1000 * GONE_EXPIRE_SECONDS:
+                del highest[role]
+        self._replace(highest)
+
+    def build_value(self, led_roles: Collection[str]) -> str | None:
+        """Return the JOB_RUNS value that this node should publish."""
+        published = parse_records(self._state.table.local.get(ApplicationState.JOB_RUNS))
+        roles = [role for role in self.highest if role in led_roles]
+        for role, record in self.highest.items():
+            # Two members that publish the same record must not both withdraw it.
+            if role not in led_roles and (record == published.get(role) or not self._is_published(role, record)):
+                roles.append(role)
+        return format_rows({role: self.highest[role] for role in roles[:ROLES_PER_MEMBER_MAX]})
+
+    def _is_published(self, role: str, record: RunRecord) -> bool:
+        return any(records.get(role) == record for records in self._published.values())

@@ -1,0 +1,459 @@
+"""Decides when the local jobs run. All transitions of a run are made in this module.
+
+A run is *saved* to disk, then *announced* to the peers, then *executed*, and may be *overdue* until its function has
+returned. These invariants hold:
+
+1. Only the leader starts a run, and only while its view is current. A job never overlaps with itself on one member.
+2. An attempt is recorded before it is executed, so a job that kills its process cannot start again immediately.
+3. A period gets at most ``len(RETRY_SECONDS) + 1`` attempts, and none after a success.
+4. The record of a run is published no later than the resignation of its leader.
+5. A run, its timeout and its guard end with the tenure.
+
+A job without a schedule runs once per tenure, and again whenever it fails.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import islice, takewhile
+from typing import Final
+
+from gossiper.core.application_states import ApplicationState
+from gossiper.core.dissemination.rumours import FANOUT
+from gossiper.core.effects import (
+    Count,
+    Effect,
+    EndRun,
+    GuardExpired,
+    JobAdded,
+    JobEvent,
+    JobsStopping,
+    RecordsSaved,
+    RunFinished,
+    SaveRecords,
+    StartRun,
+    Warn,
+)
+from gossiper.core.election.leadership import Leadership
+from gossiper.core.events import Event
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.jobs.records import Outcome, RunRecord, RunRecords
+from gossiper.core.jobs.schedule import CronSchedule, Schedule, to_datetime
+from gossiper.core.member import NEVER
+from gossiper.core.state import ClusterState
+from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
+
+#: The delays before the second and the third attempt of a period.
+RETRY_SECONDS: Final = (10.0, 60.0)
+#: The delays before a job without a schedule is called again, after its first, second, third and any later failure.
+RESTART_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
+#: The least delay of any attempt, by the number of consecutive crashes. The first two pass for ordinary failovers.
+CRASH_SECONDS: Final = (0.0, 0.0, 0.0, 10.0, 60.0)
+#: How long an attempt must last before the failures and crashes that preceded it no longer count.
+STABLE_SECONDS: Final = 60.0
+#: The number of consecutive failures after which a leader passes its role on, so the third attempt runs elsewhere.
+FAILURES_MAX: Final = 2
+#: How long a function may take to return after its timeout, before its member stops being a candidate.
+STUCK_SECONDS: Final = 1.0
+#: How long a member keeps its role after a run although it is not serving. The watchdog needs this to see it recover.
+RECOVERY_SECONDS: Final = 2.0
+#: How long an attempt waits for the disk, and then for a peer to acknowledge its record.
+RECORD_WAIT_SECONDS: Final = 2.0
+#: A new cron job runs for a period that started at most this long ago. It would otherwise run when it is deployed.
+FIRST_CRON_DELAY_MS_MAX: Final = 60_000
+#: The maximum number of skipped periods that are counted at a time.
+SKIPS_COUNTED_MAX: Final = 10_000
+
+
+class _Stage(Enum):
+    SAVING = auto()
+    ANNOUNCING = auto()
+    EXECUTING = auto()
+    OVERDUE = auto()
+    """The run has timed out, but its function has not returned."""
+    ENDED = auto()
+    """The tenure has ended, but the function has not returned."""
+
+
+@dataclass(slots=True)
+class _Run:
+    record: RunRecord
+    stage: _Stage
+    deadline: float
+    """The monotonic time at which the stage ends by itself."""
+    version: int = 0
+    """The local version under which the record was published, or 0."""
+
+
+@dataclass(slots=True)
+class _Job:
+    role: str
+    schedule: Schedule | None
+    timeout_seconds: float
+    period: tuple[int, int] = (0, 0)
+    """The start and the end of the current period, which is cached because a cron search is slow."""
+    run: _Run | None = None
+    failure_count: int = 0
+    """The number of consecutive attempts that have failed on this member."""
+    finished_token: int = 0
+    """The tenure in which a job without a schedule has returned."""
+
+
+class Scheduler:
+    """The local jobs. The engine calls :meth:`step` after every event, when the leaders are final.
+
+    Attributes:
+        records: The latest run of each job in the cluster.
+        due: The monotonic time at which :meth:`step` must be called, even if nothing else happens.
+    """
+
+    def __init__(
+        self, state: ClusterState, local: LocalEndpoint, leadership: Leadership, saved: Mapping[str, RunRecord]
+    ) -> None:
+        self._state, self._local, self._leadership = state, local, leadership
+        self.records = RunRecords(state)
+        self.records.merge(saved)
+        self.due = math.inf
+        self._jobs: dict[str, _Job] = {}
+        self._saved = self.records.highest
+        """The records that were last sent to the disk."""
+        self._led_roles: set[str] = set()
+        self._needs_exchange = self._is_stopping = False
+        self._exchange_at = NEVER
+        self._needs_step = True
+
+    @property
+    def roles(self) -> list[str]:
+        """The roles for which this node has a job or knows a candidate."""
+        return sorted({*self._jobs, *self._leadership.list_roles()})
+
+    # -- input -------------------------------------------------------------------------------------------------------
+
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Learn of the records in changes to the cluster view."""
+        self._needs_step |= self.records.handle_events(events)
+
+    def start_round(self) -> None:
+        """Schedule a check of what depends on the wall clock, which may be adjusted at any time."""
+        if self._jobs or self.records.highest:
+            self.records.start_round(self.roles)
+            self._needs_step = True
+
+    def handle(self, event: JobEvent) -> list[Effect]:
+        """Apply a request or a report from the shell."""
+        self._needs_step = True
+        match event:
+            case JobAdded(role, schedule, timeout_seconds):
+                self._jobs[role] = _Job(role, schedule, timeout_seconds)
+                self._leadership.add_role(role)
+            case JobsStopping():
+                self._is_stopping = True
+            case RecordsSaved(records, previous):
+                self._handle_save(records, previous)
+            case GuardExpired(role):
+                if (run := self._jobs[role].run) is not None and run.stage is _Stage.EXECUTING:
+                    run.deadline = NEVER
+            case RunFinished(role, outcome):
+                return self._finish(self._jobs[role], outcome)
+        return []
+
+    def _handle_save(self, records: Mapping[str, RunRecord], previous: Mapping[str, RunRecord]) -> None:
+        self.records.merge(previous)
+        for role, job in self._jobs.items():
+            run = job.run
+            if run is None or run.stage is not _Stage.SAVING or records.get(role) != run.record:
+                continue
+            run.deadline = NEVER
+            # Workers of one machine share the file. One that has not been discovered yet may have been first.
+            other = previous.get(role)
+            if other is not None and (other.period_ms, other.attempt) == (run.record.period_ms, run.record.attempt):
+                job.run = None
+
+    # -- steps -------------------------------------------------------------------------------------------------------
+
+    def step(self, *, have_leaders_changed: bool) -> list[Effect]:
+        """Advance the jobs, publish and save the records, and return the effects."""
+        is_time = self.due <= self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
+        if not (self._needs_step or have_leaders_changed or is_time):
+            return []
+        self._needs_step, self._needs_exchange, self.due = False, False, math.inf
+        effects: list[Effect] = []
+        for job in self._jobs.values():
+            if job.run is not None:
+                effects += self._advance(job, job.run)
+            if job.run is None and not self._is_stopping and self._leadership.may_start_work(job.role):
+                effects += self._plan(job)
+        self._publish()
+        if self.records.highest != self._saved:
+            self._saved = self.records.highest
+            effects.append(SaveRecords(self._saved))
+        return effects
+
+    def take_exchange_peers(self) -> tuple[str, ...]:
+        """Return the peers with which this node exchanges digests now, because a run needs a current view."""
+        if not self._needs_exchange or not self._has_come(self._exchange_at):
+            return ()
+        self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
+        return self._state.overlay.neighbors[:FANOUT]
+
+    def prepare_shutdown(self) -> list[Effect]:
+        """Record the runs as interrupted, and publish that while this generation still can."""
+        effects: list[Effect] = []
+        for job in self._jobs.values():
+            if job.run is not None:
+                effects += self._interrupt(job, job.run)
+        self._publish(is_urgent=True)
+        self._needs_step = True
+        return effects
+
+    def _publish(self, *, is_urgent: bool = False) -> None:
+        local = self._state.table.local
+        led_roles = set(filter(self._leadership.get_token, self._jobs))
+        # A forced version advances the heartbeat, which must not outrun the clock. Only a resignation cannot wait.
+        if self._local.next_version() is None and led_roles >= self._led_roles and not is_urgent:
+            return
+        self._led_roles = led_roles
+        value = self.records.build_value(led_roles)
+        if value != local.get(ApplicationState.JOB_RUNS) and not (self._local.stopped or local.is_stopped):
+            self._local.publish_managed({ApplicationState.JOB_RUNS: value})
+        for job in self._jobs.values():
+            if job.run is not None and job.run.stage is _Stage.ANNOUNCING and not job.run.version:
+                job.run.version = local.states_version
+
+    def _has_come(self, time: float) -> bool:
+        if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
+            return True
+        self.due = min(self.due, time)
+        return False
+
+    def _has_current_view(self) -> bool:
+        if self._leadership.contact.is_view_current:
+            return True
+        self._needs_step = self._needs_exchange = True
+        return False
+
+    # -- before a run ------------------------------------------------------------------------------------------------
+
+    def _plan(self, job: _Job) -> list[Effect]:
+        """Record the next attempt of a job that this node leads, if it is due."""
+        last = self._review(job)
+        attempt = self._find_next_attempt(job, last)
+        if attempt is None:
+            return []
+        # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
+        if last is not None and last.outcome == Outcome.RUNNING:
+            return self._record_loss(job, last) if self._has_current_view() else []
+        start_at = self.records.changed_at[job.role] + compute_delay(last, attempt.period_ms) if last else NEVER
+        if not (self._has_come(start_at) and self._has_current_view()):
+            return []
+        if attempt.outcome == Outcome.SCHEDULED:
+            self.records.merge({job.role: attempt})
+            return []
+        # Until it is on disk, the attempt is kept out of the records that are published.
+        job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
+        self._has_come(job.run.deadline)
+        return [*self._report_missed_periods(job, last), SaveRecords({job.role: attempt})]
+
+    def _review(self, job: _Job) -> RunRecord | None:
+        """Return the last record of a job, after correcting its next period if the schedule has changed."""
+        last, token = self.records.highest.get(job.role), self._leadership.get_token(job.role)
+        if job.schedule is None:
+            return last
+        now = self._state.now
+        if not job.period[0] <= now.wall_ms < job.period[1]:
+            job.period = job.schedule.find_period(now.wall_ms)
+        self._has_come(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
+        if last is not None and last.token < token and job.period[0] <= last.period_ms < job.period[1] != last.next_ms:
+            last = last._replace(token=token, next_ms=job.period[1])
+            self.records.merge({job.role: last})
+        return last
+
+    def _find_next_attempt(self, job: _Job, last: RunRecord | None) -> RunRecord | None:
+        """Return the record of the attempt that follows ``last``, or None if the job has nothing to do."""
+        now_ms, token = self._state.now.wall_ms, self._leadership.get_token(job.role)
+        (period_ms, next_ms), crash_count = job.period, 0 if last is None else last.crash_count
+        first = RunRecord(period_ms, 1, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
+        if job.schedule is None:
+            return None if job.finished_token == token else _continue_after(last, first)
+        if last is None:
+            is_new_cron = isinstance(job.schedule, CronSchedule) and now_ms - period_ms > FIRST_CRON_DELAY_MS_MAX
+            return first._replace(attempt=0, outcome=Outcome.SCHEDULED, started_ms=0) if is_new_cron else first
+        if last.period_ms < period_ms:
+            is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
+            return first._replace(owed_ms=last.owed_ms) if is_owed else first
+        if last.period_ms > period_ms or last.is_settled:
+            return None
+        return first._replace(attempt=last.attempt + 1, owed_ms=last.owed_ms)
+
+    def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
+        """Record that an earlier leader has not finished its attempt."""
+        is_stable = not last.next_ms and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
+        crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
+        self.due = self._state.now.monotonic
+        return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
+
+    def _report_missed_periods(self, job: _Job, last: RunRecord | None) -> list[Effect]:
+        period_ms = job.period[0]
+        if job.schedule is None or last is None or not last.next_ms or last.period_ms == period_ms:
+            return []
+        effects = [] if last.is_settled else _report_abandonment(job.role, last)
+        starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.period_ms))
+        if count := len(list(islice(starts_ms, SKIPS_COUNTED_MAX))):
+            text = (
+                f"the job {job.role!r} has skipped {count} period(s) after that of {_format_period(last)}, because no "
+                "leader was ready or an earlier run had not finished"
+            )
+            effects += [
+                Count("gossiper_job_periods_skipped_total", job.role, count, "role"),
+                Warn(f"skip {job.role}", text),
+            ]
+        return effects
+
+    # -- during a run ------------------------------------------------------------------------------------------------
+
+    def _advance(self, job: _Job, run: _Run) -> list[Effect]:
+        if run.stage in (_Stage.OVERDUE, _Stage.ENDED):
+            if self._has_come(run.deadline):
+                # A thread cannot be cancelled, so only another member can run the job until it returns.
+                run.deadline = math.inf
+                self._leadership.set_suspended(job.role, is_suspended=True)
+            return []
+        if self._leadership.get_token(job.role) != run.record.token:
+            return self._interrupt(job, run)
+        if run.stage is _Stage.EXECUTING:
+            return self._supervise(job, run)
+        return self._announce(job, run)
+
+    def _announce(self, job: _Job, run: _Run) -> list[Effect]:
+        """Wait until the record is on disk and on a peer, and then execute the run."""
+        self._needs_step = True  # Any reply may be the acknowledgment.
+        if run.stage is _Stage.SAVING:
+            if not self._has_come(run.deadline):
+                return []
+            self.records.merge({job.role: run.record})
+            run.stage, run.deadline = _Stage.ANNOUNCING, self._state.now.monotonic + RECORD_WAIT_SECONDS
+        if self.records.highest.get(job.role) != run.record:  # Another leader has made this attempt, or a later one.
+            job.run = None
+            return []
+        peers = self._state.peers.live
+        is_acknowledged = not peers or any(0 < run.version <= peer.acked_local_version for peer in peers)
+        if not ((is_acknowledged or self._has_come(run.deadline)) and self._has_current_view()):
+            return []
+        return self._execute(job, run)
+
+    def _execute(self, job: _Job, run: _Run) -> list[Effect]:
+        now, record = self._state.now, run.record
+        run.stage, run.deadline = _Stage.EXECUTING, now.monotonic + job.timeout_seconds
+        self._has_come(run.deadline)
+        if job.schedule is not None:
+            # Without a timeout, a process that hangs during a run must still lose the role eventually.
+            period_deadline = now.monotonic + max(STABLE_SECONDS, record.next_ms / 1000 - now.wall)
+            self._leadership.set_busy(job.role, period_deadline if run.deadline == math.inf else run.deadline)
+        return [StartRun(job.role, record.token, record.period_ms, record.attempt)]
+
+    def _supervise(self, job: _Job, run: _Run) -> list[Effect]:
+        last = self.records.highest.get(job.role)
+        if job.schedule is None and last != run.record:
+            # A leader on the other side of a partition has written a later record, but this run is the one that lasts.
+            run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
+            self.records.merge({job.role: run.record})
+        if not self._has_come(run.deadline):
+            return []
+        run.stage, run.deadline = _Stage.OVERDUE, self._state.now.monotonic + STUCK_SECONDS
+        self._has_come(run.deadline)
+        return [EndRun(job.role), *self._conclude(job, run, Outcome.TIMED_OUT)]
+
+    def _interrupt(self, job: _Job, run: _Run) -> list[Effect]:
+        if run.stage is _Stage.EXECUTING:
+            run.stage, run.deadline = _Stage.ENDED, math.inf
+            return [EndRun(job.role), *self._conclude(job, run, Outcome.INTERRUPTED)]
+        if run.stage in (_Stage.SAVING, _Stage.ANNOUNCING):
+            job.run = None
+            return self._conclude(job, run, Outcome.INTERRUPTED)
+        return []
+
+    # -- after a run -------------------------------------------------------------------------------------------------
+
+    def _finish(self, job: _Job, outcome: Outcome) -> list[Effect]:
+        run, job.run = job.run, None
+        self._leadership.set_suspended(job.role, is_suspended=False)
+        if run is None:
+            return []
+        if run.stage is _Stage.EXECUTING:
+            return self._conclude(job, run, outcome)
+        # A function that returns because it was told to has not done its work, and the shell reports that.
+        if outcome is Outcome.SUCCEEDED and job.schedule is not None:
+            return self._record(job, run.record, outcome)
+        return []
+
+    def _conclude(self, job: _Job, run: _Run, outcome: Outcome) -> list[Effect]:
+        """Record the outcome of the local attempt, and pass the role on if it keeps failing."""
+        now, record = self._state.now, run.record._replace(crash_count=0)
+        if job.schedule is not None:
+            self._leadership.set_busy(job.role, now.monotonic + RECOVERY_SECONDS)
+        elif now.wall_ms - record.started_ms > 1000 * STABLE_SECONDS:
+            record, job.failure_count = record._replace(attempt=1), 0
+        if outcome is Outcome.SUCCEEDED:
+            job.failure_count, job.finished_token = 0, record.token
+        elif outcome is not Outcome.INTERRUPTED:
+            job.failure_count += 1
+        effects = self._record(job, record, outcome)
+        if job.failure_count >= FAILURES_MAX and self._leadership.pass_on(job.role):
+            text = f"passing the role {job.role!r} on, because its job has failed {job.failure_count} times in a row"
+            effects.append(Warn(f"pass {job.role}", text))
+            job.failure_count = 0
+        return effects
+
+    def _record(self, job: _Job, record: RunRecord, outcome: Outcome) -> list[Effect]:
+        """Record the end of an attempt, and abandon its period if that was the last one."""
+        effects: list[Effect] = [Count("gossiper_job_runs_total", outcome.name.lower(), 1, "outcome")]
+        is_periodic = bool(record.next_ms)
+        # The shell logs an exception, and the end of a tenure is the normal end of a job without a schedule.
+        if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and is_periodic):
+            text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
+            effects.append(Warn(f"{outcome.name} {job.role} {min(record.attempt, len(RESTART_SECONDS))}", text))
+        if outcome is not Outcome.SUCCEEDED and is_periodic and record.attempt > len(RETRY_SECONDS):
+            outcome = Outcome.ABANDONED
+            effects += _report_abandonment(job.role, record)
+        self.records.merge({job.role: record._replace(outcome=outcome)})
+        return effects
+
+
+_DESCRIPTIONS: Final = {
+    Outcome.LOST: "was lost, because its member has crashed or is unreachable",
+    Outcome.TIMED_OUT: "has timed out",
+    Outcome.INTERRUPTED: "was interrupted, because this member has stopped or lost the role",
+}
+
+
+def compute_delay(last: RunRecord, period_ms: int) -> float:
+    """Return the seconds between the end of the attempt ``last`` and the start of one for ``period_ms``."""
+    seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0
+    if last.next_ms and last.period_ms == period_ms:
+        return max(seconds, RETRY_SECONDS[min(last.attempt, len(RETRY_SECONDS)) - 1])
+    if not last.next_ms and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+        return RESTART_SECONDS[min(last.attempt, len(RESTART_SECONDS)) - 1]
+    return seconds
+
+
+def _continue_after(last: RunRecord | None, first: RunRecord) -> RunRecord:
+    """Return the next attempt of a job without a schedule. The attempts of a series of failures are numbered."""
+    has_failed = last is not None and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
+    attempt = min(last.attempt + 1, 2**31) if last is not None and has_failed else 1
+    return first._replace(period_ms=_choose_period_after(last, first.started_ms), attempt=attempt)
+
+
+def _choose_period_after(last: RunRecord | None, now_ms: int) -> int:
+    return now_ms if last is None else max(now_ms, last.period_ms + 1)
+
+
+def _report_abandonment(role: str, record: RunRecord) -> list[Effect]:
+    text = f"the job {role!r} has abandoned the period of {_format_period(record)} after {record.attempt} attempt(s)"
+    return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(f"abandon {role}", text)]
+
+
+def _format_period(record: RunRecord) -> str:
+    return to_datetime(record.period_ms).isoformat(timespec="seconds")
