@@ -340,9 +340,10 @@ class Scheduler:
             return []
         peers = self._state.peers.live
         is_acknowledged = not peers or any(0 < run.version <= peer.acked_local_version for peer in peers)
-        if not ((is_acknowledged or self._has_come(run.deadline)) and self._has_current_view()):
+        if not (is_acknowledged or self._has_come(run.deadline)):
             return []
-        return self._execute(job, run)
+        # The wait may have been long enough for a pause or a partition.
+        return self._execute(job, run) if self._leadership.may_start_work(job.role) and self._has_current_view() else []
 
     def _execute(self, job: _Job, run: _Run) -> list[Effect]:
         now, record = self._state.now, run.record

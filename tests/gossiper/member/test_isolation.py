@@ -16,7 +16,7 @@ import pytest
 
 from gossiper import GossipConfig, Gossiper, LifecycleError
 from gossiper.member.engine_access import EngineAccess
-from gossiper.member.jobs import Tenure
+from gossiper.member.runs import Tenure
 from gossiper.member.protocol_loop import ProtocolLoop, _get_protocol_loop
 from peerkit import log_queue
 from peerkit.logs import get_logger

@@ -23,6 +23,7 @@ from gossiper import (
     LeaderChanged,
     LifecycleError,
     NotRunningError,
+    Run,
     Tenure,
     UserEvent,
 )
@@ -40,19 +41,19 @@ def get_leader(cluster: Members, role: str = "job") -> AsyncGossiper:
 async def test_periodic_job_runs_once_per_period_while_leaders_change(cluster: Members, *, is_clean: bool) -> None:
     runs: list[tuple[int, int]] = []
 
-    async def run(member: AsyncGossiper, token: int) -> None:
-        runs.append((int(cluster.clocks[member.endpoint].now().wall // 20), token))
+    async def record(run: Run) -> None:
+        runs.append((int(run.period.timestamp() // 20), run.token))
 
     for member in cluster.nodes:
-        member.run_periodically("job", partial(run, member), interval_seconds=20)
+        member.run_periodically("job", record, interval_seconds=20)
     for _ in range(16):
         await asyncio.sleep(7)
         leader = get_leader(cluster)
         await (cluster.stop if is_clean else cluster.kill)(leader)
         member = await cluster.start_node(seeds=(cluster.nodes[0].endpoint,))
-        member.run_periodically("job", partial(run, member), interval_seconds=20)
+        member.run_periodically("job", record, interval_seconds=20)
     periods, tokens = (list(column) for column in zip(*runs, strict=True))
-    assert (periods if is_clean else sorted(set(periods))) == list(range(periods[0], periods[-1] + 1))
+    assert periods == list(range(periods[0], periods[-1] + 1))
     assert 6 <= len(periods) <= 10
     assert tokens == sorted(tokens)
 
@@ -61,7 +62,7 @@ async def test_periodic_job_runs_once_per_period_while_leaders_change(cluster: M
 async def test_stop_lets_a_run_finish_before_the_successor_takes_over(cluster: Members) -> None:
     steps: list[str] = []
 
-    async def run(_token: int) -> None:
+    async def run(_run: Run) -> None:
         steps.append("started")
         await asyncio.sleep(1.5)
         steps.append("finished")
@@ -78,8 +79,8 @@ async def test_stop_lets_a_run_finish_before_the_successor_takes_over(cluster: M
 async def test_job_survives_its_exceptions_and_a_clock_that_is_set_back(cluster: Members) -> None:
     (member,), runs = cluster.nodes, []
 
-    async def fail(token: int) -> None:
-        runs.append(token)
+    async def fail(run: Run) -> None:
+        runs.append(run)
         raise asyncio.CancelledError if len(runs) % 2 else RuntimeError
 
     member.run_periodically("job", fail, interval_seconds=10)
@@ -148,8 +149,8 @@ def test_threads_run_jobs_and_callbacks_that_were_added_before_the_start() -> No
     tokens, tenures, events = SimpleQueue[int](), SimpleQueue[tuple[Tenure, bool]](), SimpleQueue[Event]()
     ended = threading.Event()
 
-    def run(token: int) -> None:
-        tokens.put(token)
+    def fail(run: Run) -> None:
+        tokens.put(run.token)
         sys.exit()
 
     def lead(tenure: Tenure) -> None:
@@ -157,7 +158,7 @@ def test_threads_run_jobs_and_callbacks_that_were_added_before_the_start() -> No
         if not tenure.sleep(float("inf")) and member.info().gossip_active:
             ended.set()
 
-    member.run_periodically("periodic", run, interval_seconds=0.02)
+    member.run_periodically("periodic", fail, interval_seconds=0.1)
     member.run_while_leader("continuous", lead)
     member.on_event(events.put)
     with member:
@@ -175,7 +176,7 @@ def test_threads_run_jobs_and_callbacks_that_were_added_before_the_start() -> No
     ]
 
 
-async def accept_token(_token: int) -> None:
+async def accept_token(_run: Run) -> None:
     """Do nothing, as a coroutine function."""
 
 
@@ -193,6 +194,15 @@ def generate(token: int) -> Any:
         (Gossiper, {"function": accept_token}, TypeError, "AsyncGossiper"),
         (Gossiper, {"function": generate}, TypeError, "generator"),
         (AsyncGossiper, {}, TypeError, "coroutine"),
+        (Gossiper, {"interval_seconds": 0.05}, ValueError, "run_while_leader"),
+        (Gossiper, {"interval_seconds": None}, TypeError, "either"),
+        (Gossiper, {"cron": "* * * * *"}, TypeError, "either"),
+        (Gossiper, {"timezone": "UTC"}, TypeError, "timezone"),
+        (Gossiper, {"timeout_seconds": 0}, ValueError, "timeout_seconds"),
+        (Gossiper, {"interval_seconds": None, "cron": "* * * * * *"}, ValueError, "five"),
+        (Gossiper, {"interval_seconds": None, "cron": "61 * * * *"}, ValueError, "cron"),
+        (Gossiper, {"interval_seconds": None, "cron": "0 0 30 2 *"}, ValueError, "cron"),
+        (Gossiper, {"interval_seconds": None, "cron": "0 0 * * *", "timezone": "Mars/Base"}, ValueError, "timezone"),
         (Gossiper, {"interval_seconds": "1"}, TypeError, "interval_seconds"),
         (Gossiper, {"interval_seconds": float("nan")}, ValueError, "interval_seconds"),
     ],
@@ -218,10 +228,10 @@ def test_roles_are_distinct_and_limited() -> None:
 @pytest.mark.parametrize("keeps_identity", [True, False])
 @cluster_of(1)
 async def test_run_is_remembered_across_restarts_at_the_same_address(cluster: Members, *, keeps_identity: bool) -> None:
-    runs: list[int] = []
+    runs: list[Run] = []
 
-    async def run(token: int) -> None:
-        runs.append(token)
+    async def run(run: Run) -> None:
+        runs.append(run)
 
     for number, has_job in enumerate((True, True, False, True)):
         identity = {} if keeps_identity else {"data_dir": None, "host_id": None}
@@ -255,7 +265,7 @@ async def test_job_can_stop_its_own_member(cluster: Members, *, is_periodic: boo
 async def test_job_that_stops_its_own_member_is_not_repeated(cluster: Members) -> None:
     stopped: list[AsyncGossiper] = []
 
-    async def stop(member: AsyncGossiper, _token: int) -> None:
+    async def stop(member: AsyncGossiper, _run: Run) -> None:
         stopped.append(member)
         await member.stop()
 
@@ -320,7 +330,7 @@ async def test_next_tenure_waits_for_a_coroutine_that_is_slow_to_handle_its_canc
 async def test_member_stops_although_the_call_is_cancelled_while_a_job_finishes(cluster: Members) -> None:
     (member,), has_started = cluster.nodes, asyncio.Event()
 
-    async def run(_token: int) -> None:
+    async def run(_run: Run) -> None:
         has_started.set()
         await asyncio.Event().wait()
 

@@ -8,7 +8,7 @@ import pytest
 from members import DROP_FAULT, Members, cluster_of
 
 from gossiper import AsyncGossiper, Leader, LeaderChanged
-from gossiper.core.roles import parse_role_numbers
+from gossiper.core.roles import parse_claims
 from gossiper.limits import TOKEN_MAX
 
 ROLE = "worker"
@@ -102,9 +102,11 @@ async def test_candidate_that_never_claims_delays_the_others_by_two_intervals(cl
     leader, _ = await elect(cluster)
     successor = min(
         (node for node in cluster.nodes if node is not leader),
-        key=lambda node: node._runner.engine.leadership._find_rank(ROLE),
+        key=lambda node: node._runner.engine.leadership._find_rank(
+            ROLE, node._runner.engine.leadership._candidacies[ROLE]
+        ),
     )
-    successor._runner.engine.leadership._min_members = 99
+    successor._runner.engine.leadership.contact._min_members = 99
     await cluster.stop(leader)
     await asyncio.sleep(1.9)
     assert list_claims(cluster) == []
@@ -130,16 +132,83 @@ async def test_leader_resigns_when_it_is_no_longer_eligible(cluster: Members) ->
     await assert_leader_stays(cluster, first, token, 15)
 
 
+async def assert_majority_keeps_leader(
+    cluster: Members, leader: AsyncGossiper, token: int, majority: list[AsyncGossiper], seconds: int
+) -> None:
+    for _ in range(10 * seconds):
+        named = [node.leader(ROLE) for node in majority]
+        assert {each and (each.endpoint, each.token) for each in named} == {(leader.endpoint, token)}
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("seconds", [3, 5, 7, 20, 100])
+@pytest.mark.parametrize("minority_size", [1, 3])
+@cluster_of(7, metadata=WORKERS)
+async def test_larger_side_keeps_its_leader(cluster: Members, minority_size: int, seconds: int) -> None:
+    leader, token = await elect(cluster)
+    await asyncio.sleep(10)
+    minority = [node for node in cluster.nodes if node is not leader][:minority_size]
+    majority = [node for node in cluster.nodes if node not in minority]
+    cluster.split(minority, majority)
+    await assert_majority_keeps_leader(cluster, leader, token, majority, seconds)
+    assert len(list_claims(cluster)) == (2 if seconds > 60 else 1)
+    cluster.network.heal_all()
+    await assert_majority_keeps_leader(cluster, leader, token, majority, 20)
+    assert list_named(cluster) == {(leader.endpoint, token)}
+
+
 @cluster_of(5, metadata=WORKERS)
-async def test_each_side_of_a_partition_leads_until_the_lower_claim_meets_the_higher(cluster: Members) -> None:
+async def test_leader_on_the_smaller_side_resigns_and_does_not_return(cluster: Members) -> None:
     old, old_token = await elect(cluster)
-    cluster.split([old], [node for node in cluster.nodes if node is not old])
+    other, *majority = (node for node in cluster.nodes if node is not old)
+    cluster.split([old, other], majority)
     await asyncio.sleep(20)
-    assert min(claim.token for claim in list_claims(cluster)) == old_token
-    highest = max(claim.token for claim in list_claims(cluster))
+    (claim,) = list_claims(cluster)
+    assert claim.token > old_token
+    cluster.network.heal_all()
+    await assert_leader_stays(cluster, cluster.node(claim.endpoint), claim.token, 20)
+
+
+@pytest.mark.parametrize("keeps_leader", [True, False])
+@cluster_of(5, metadata=WORKERS)
+async def test_survivors_lead_a_minute_after_most_hosts_are_lost(cluster: Members, *, keeps_leader: bool) -> None:
+    old, _ = await elect(cluster)
+    nodes = sorted(cluster.nodes, key=lambda node: (node is old) != keeps_leader)
+    survivors = nodes[:2]
+    cluster.split(survivors, nodes[2:])
+    await asyncio.sleep(55)
+    assert not any((leader := node.leader(ROLE)) and leader.is_local for node in survivors)
+    await asyncio.sleep(20)
+    assert sum(bool((leader := node.leader(ROLE)) and leader.is_local) for node in survivors) == 1
     await cluster.heal()
-    new, token = await elect(cluster)
-    assert (new is not old, token) == (True, highest)
+
+
+@cluster_of(7, metadata=WORKERS)
+async def test_members_that_have_exited_do_not_count_against_the_rest(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    for node in [node for node in cluster.nodes if node is not leader][:4]:
+        await cluster.kill(node)
+    await assert_leader_stays(cluster, leader, token, 15)
+    await cluster.kill(leader)
+    await asyncio.sleep(3)
+    assert len(list_claims(cluster)) == 1
+
+
+@pytest.mark.parametrize("has_substitute", [True, False])
+@cluster_of(4)
+async def test_probation_gives_way_only_if_there_is_no_substitute(cluster: Members, *, has_substitute: bool) -> None:
+    others = list(cluster.nodes)
+    flapping = await cluster.start_node(metadata=WORKERS)
+    if has_substitute:
+        await others[0].publish(dict(WORKERS))
+    for seconds in (15, 40, 60, 20):
+        cluster.split([flapping], others)
+        await asyncio.sleep(8)
+        cluster.network.heal_all()
+        await asyncio.sleep(seconds)
+    assert len(list_claims(cluster)) == 1
+    assert others[1].is_alive(flapping.endpoint) != has_substitute
+    await asyncio.sleep(130)
 
 
 @cluster_of(5, metadata=WORKERS, min_members=3)
@@ -203,10 +272,13 @@ async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None
     await cluster.heal()
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [("10.0.0.2:7000", 31), ("10.0.0.1:7001", 4), ("10.0.0.1:7000", 1)])
+@pytest.mark.parametrize(
+    ("seed", "seconds"),
+    [("10.0.0.2:7000", 30.5), ("10.0.0.1:7001", 3.5), ("10.0.0.1:7001-7063", 0.5), ("10.0.0.1:7000", 0.5)],
+)
 @cluster_of(0, metadata=WORKERS)
 async def test_member_with_other_seeds_searches_before_it_leads_alone(
-    cluster: Members, seed: str, seconds: int
+    cluster: Members, seed: str, seconds: float
 ) -> None:
     member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", seed))
     await asyncio.sleep(seconds - 0.1)
@@ -262,20 +334,6 @@ async def test_rejected_leader_claims_again_with_a_growing_delay(cluster: Member
     assert delays == [1, 2, 4, 8, 16, 32, 64, 64, 1]
 
 
-@cluster_of(3, metadata=WORKERS)
-async def test_leader_outbids_a_higher_claimant_that_has_stopped(cluster: Members) -> None:
-    old, _ = await elect(cluster)
-    cluster.split([old], [node for node in cluster.nodes if node is not old])
-    await asyncio.sleep(20)
-    isolated = max(list_claims(cluster), key=lambda claim: claim.token)
-    (witness,) = (node for node in cluster.nodes if node.endpoint not in (old.endpoint, isolated.endpoint))
-    witness.set_health(serving=False)
-    await cluster.stop(cluster.node(isolated.endpoint))
-    await cluster.heal()
-    await asyncio.sleep(2)
-    assert [(claim.endpoint, claim.token > isolated.token) for claim in list_claims(cluster)] == [(old.endpoint, True)]
-
-
 @cluster_of(2, metadata=WORKERS)
 async def test_events_name_the_current_leader_and_every_change(cluster: Members) -> None:
     leader, token = await elect(cluster)
@@ -293,17 +351,28 @@ async def test_events_name_the_current_leader_and_every_change(cluster: Members)
 
 
 @pytest.mark.parametrize(
-    "value", ["", "[", "[1]", "[" * 9999, '{"a": true}', '{"a": -1}', '{"": 1}', f'{{"a": {2**53}}}', '{"\\ud800": 1}']
+    "value",
+    [
+        "",
+        "[",
+        "[1]",
+        "[" * 9999,
+        '{"a": 1}',
+        '{"a": [1]}',
+        '{"": [1, 1, 1, 1]}',
+        '{"\\ud800": [1, 1, 1, 1]}',
+        *(f'{{"a": [1, {number}, 1, 1]}}' for number in ("true", -1, 2**53)),
+    ],
 )
 def test_malformed_claim_is_ignored(value: str) -> None:
-    assert parse_role_numbers(value) == {}
+    assert parse_claims(value) == {}
 
 
 def test_claims_are_limited_in_number_and_size() -> None:
     def format_claims(count: int) -> str:
-        return "{" + ",".join(f'"{number:064}": {2**53 - 1}' for number in range(count)) + "}"
+        return "{" + ",".join(f'"{number:064}": {[2**53 - 1] * 4}' for number in range(count)) + "}"
 
-    assert [len(parse_role_numbers(format_claims(count))) for count in (17, 18)] == [17, 0]
+    assert [len(parse_claims(format_claims(count))) for count in (17, 18)] == [17, 0]
 
 
 @pytest.mark.parametrize("is_clean", [True, False])

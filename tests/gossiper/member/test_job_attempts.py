@@ -1,0 +1,315 @@
+"""Tests for the attempts of jobs: their records, delays, timeouts, guards and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+from members import Members, cluster_of
+
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, Run, Tenure
+from gossiper.member.jobs import build_schedule
+from gossiper_tools.kvstore.devcluster.children import reserve_port
+
+DAY = 86_400
+Behavior = Callable[[AsyncGossiper], Awaitable[object]]
+
+
+class Job:
+    """A job that records its starts, and then does what ``behavior`` does."""
+
+    def __init__(self, behavior: Behavior | None = None, **schedule: Any) -> None:
+        self.behavior, self.schedule = behavior, schedule or {"interval_seconds": DAY}
+        self.runs: list[Run] = []
+        self.members: list[AsyncGossiper] = []
+        self.times: list[float] = []
+        self.finished_count = 0
+
+    def add_to(self, *members: AsyncGossiper) -> Job:
+        for member in members:
+            member.run_periodically("job", partial(self.run, member), **self.schedule)
+        return self
+
+    async def run(self, member: AsyncGossiper, run: Any) -> None:
+        self.runs.append(run)
+        self.members.append(member)
+        self.times.append(asyncio.get_running_loop().time())
+        if self.behavior is not None:
+            await self.behavior(member)
+        self.finished_count += 1
+
+    @property
+    def gaps(self) -> list[float]:
+        return [later - earlier for earlier, later in itertools.pairwise(self.times)]
+
+
+async def fail(_member: AsyncGossiper) -> None:
+    raise RuntimeError
+
+
+def count(members: Any, name: str) -> float:
+    return sum(member.metrics.value(f"gossiper_job_periods_{name}_total", role="job") for member in members)
+
+
+@cluster_of(5)
+async def test_job_that_kills_its_member_gets_three_attempts(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = Job(cluster.kill).add_to(*cluster.nodes)
+    await asyncio.sleep(300)
+    assert [run.attempt for run in job.runs] == [1, 2, 3]
+    assert len({run.period for run in job.runs}) == 1
+    assert 10 < job.gaps[0] < 60 < job.gaps[1]
+    assert count(cluster.nodes, "abandoned") == 1
+    assert "abandoned" in caplog.text
+    assert {member.jobs()[0].outcome for member in cluster.nodes} == {"abandoned"}
+    assert cluster.nodes[0].jobs()[0].overdue_seconds > 290
+
+
+@pytest.mark.parametrize("is_periodic", [True, False])
+@cluster_of(7)
+async def test_frequent_job_that_kills_its_member_is_slowed_down(cluster: Members, *, is_periodic: bool) -> None:
+    job = Job(cluster.kill, interval_seconds=1)
+    for member in cluster.nodes:
+        if is_periodic:
+            job.add_to(member)
+        else:
+            member.run_while_leader("job", partial(job.run, member))
+    await asyncio.sleep(100)
+    assert len(job.runs) == 5
+
+
+@cluster_of(1)
+async def test_attempts_are_counted_across_restarts_of_a_lone_member(cluster: Members) -> None:
+    (member,), job = cluster.nodes, Job(cluster.kill)
+    for _ in range(5):
+        job.add_to(member)
+        await asyncio.sleep(70)
+        await cluster.kill(member)
+        member = await cluster.restart(member)
+    assert [run.attempt for run in job.runs] == [1, 2, 3]
+
+
+@cluster_of(3)
+async def test_finished_run_is_remembered_by_every_disk(cluster: Members) -> None:
+    members = cluster.nodes
+    job = Job().add_to(*members)
+    await asyncio.sleep(5)
+    for member in members:
+        await cluster.kill(member)
+    follower = next(member for member in members if member not in job.members)
+    job.add_to(restarted := await cluster.restart(follower))
+    await asyncio.sleep(100)
+    assert (restarted.jobs()[0].leader is not None, len(job.runs)) == (True, 1)
+
+
+@pytest.mark.parametrize("seconds", [0, 20])
+@cluster_of(3)
+async def test_drain_hands_the_role_over_after_the_run(cluster: Members, seconds: int) -> None:
+    async def drain(member: AsyncGossiper) -> None:
+        member.set_health(serving=False)
+        await asyncio.sleep(seconds)
+
+    job = Job(drain).add_to(*cluster.nodes)
+    await asyncio.sleep(100)
+    leader = cluster.nodes[0].leader("job")
+    assert (len(job.runs), job.finished_count) == (1, 1)
+    assert leader is not None
+    assert leader.endpoint != job.members[0].endpoint
+
+
+@cluster_of(2)
+async def test_member_that_hangs_during_a_run_loses_the_role_after_the_period(cluster: Members) -> None:
+    async def hang_once(member: AsyncGossiper) -> None:
+        if len(job.runs) == 1:
+            member.set_health(serving=False)
+            await asyncio.Event().wait()
+
+    job = Job(hang_once, interval_seconds=30).add_to(*cluster.nodes)
+    await asyncio.sleep(80)
+    assert job.finished_count > 0
+
+
+@cluster_of(3)
+async def test_failing_leader_passes_the_role_to_each_other_candidate(cluster: Members) -> None:
+    async def fail_on_two_members(member: AsyncGossiper) -> None:
+        if member in list(dict.fromkeys(job.members))[:2]:
+            raise RuntimeError
+
+    job = Job(fail_on_two_members, interval_seconds=5).add_to(*cluster.nodes)
+    await asyncio.sleep(60)
+    assert [len(list(group)) for _, group in itertools.groupby(job.members)] == [2, 2, job.finished_count]
+    assert count(cluster.nodes, "abandoned") == 4
+
+
+@cluster_of(1)
+async def test_failing_leader_without_a_substitute_keeps_its_tenure(cluster: Members) -> None:
+    job = Job(fail).add_to(*cluster.nodes)
+    await asyncio.sleep(200)
+    assert job.gaps == pytest.approx([10, 60], abs=0.1)
+    assert len({run.token for run in job.runs}) == 1
+
+
+@cluster_of(1)
+async def test_coroutine_is_cancelled_at_its_timeout(cluster: Members) -> None:
+    job = Job(lambda _: asyncio.sleep(6 if len(job.runs) == 1 else 4), interval_seconds=DAY, timeout_seconds=5)
+    job.add_to(*cluster.nodes)
+    await asyncio.sleep(8)
+    (report,) = cluster.nodes[0].jobs()
+    assert (report.outcome, job.runs[0].is_active) == ("timed_out", False)
+    await asyncio.sleep(100)
+    assert (job.gaps, job.finished_count) == (pytest.approx([15], abs=0.1), 1)
+
+
+@cluster_of(1)
+async def test_skipped_periods_are_logged_and_counted(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
+    job = Job(lambda _: asyncio.sleep(35 if len(job.runs) == 2 else 0), interval_seconds=10).add_to(*cluster.nodes)
+    await asyncio.sleep(70)
+    assert (job.runs[2].period - job.runs[1].period, count(cluster.nodes, "skipped")) == (timedelta(seconds=30), 2)
+    assert "skipped" in caplog.text
+
+
+@cluster_of(3)
+async def test_leader_that_gets_no_reply_starts_no_run(cluster: Members) -> None:
+    job = Job(interval_seconds=1).add_to(*cluster.nodes)
+    await asyncio.sleep(10)
+    leader = job.members[0]
+    cluster.split([leader], [member for member in cluster.nodes if member is not leader])
+    await asyncio.sleep(2.1)
+    run_count = len(job.runs)
+    await asyncio.sleep(30)
+    assert len(job.runs) > run_count
+    assert leader not in job.members[run_count:]
+    await cluster.heal()
+
+
+@cluster_of(2)
+async def test_clock_that_is_a_little_behind_repeats_nothing(cluster: Members) -> None:
+    job = Job(interval_seconds=3600).add_to(*cluster.nodes)
+    await asyncio.sleep(5)
+    for clock in cluster.clocks.values():
+        clock.offset_seconds -= 600
+    await cluster.stop(job.members[0])
+    await asyncio.sleep(700)
+    assert len(job.runs) == 1
+
+
+@cluster_of(2)
+async def test_cron_job_waits_for_its_time_and_is_reported(cluster: Members) -> None:
+    member, observer = cluster.nodes
+    job = Job(cron="5 9 * * *", timezone="Europe/Paris").add_to(member)
+    start = datetime(2027, 1, 15, 8, 5, tzinfo=UTC)  # Virtual time starts five minutes earlier.
+    await asyncio.sleep(100)
+    assert [(report.outcome, report.next_run_at) for report in observer.jobs()] == [("scheduled", start)]
+    await asyncio.sleep(300)
+    assert [run.period.isoformat() for run in job.runs] == ["2027-01-15T09:05:00+01:00"]
+    (report,) = observer.jobs()
+    assert (report.outcome, report.period, report.overdue_seconds) == ("succeeded", start, 0)
+    assert report.next_run_at == start + timedelta(days=1)
+
+
+@pytest.mark.parametrize(
+    ("cron", "day", "expected"),
+    [
+        ("30 2 * * *", "2027-03-27", ["27 02:30+0100", "28 03:00+0200", "29 02:30+0200"]),
+        ("30 2 * * *", "2027-10-30", ["30 02:30+0200", "31 02:30+0200", "01 02:30+0100"]),
+        ("30 * * * *", "2027-03-28T01:00", ["28 01:30+0100", "28 03:30+0200", "28 04:30+0200"]),
+        ("30 * * * *", "2027-10-31T02:00", ["31 02:30+0200", "31 02:30+0100", "31 03:30+0100"]),
+    ],
+)
+def test_cron_periods_follow_each_other_across_daylight_saving_time(cron: str, day: str, expected: list[str]) -> None:
+    zone = ZoneInfo("Europe/Paris")
+    schedule = build_schedule(None, cron, "Europe/Paris", 1.0)
+    first_ms = int(1000 * datetime.fromisoformat(day).replace(tzinfo=zone).timestamp())
+    times_ms = range(first_ms, first_ms + 3 * DAY * 1000, 450_000)
+    periods = [schedule.find_period(now_ms) for now_ms in times_ms]
+    assert all(start_ms <= now_ms < end_ms for now_ms, (start_ms, end_ms) in zip(times_ms, periods, strict=True))
+    periods = list(dict.fromkeys(periods))
+    assert all(earlier[1] == later[0] for earlier, later in itertools.pairwise(periods))
+    assert [f"{datetime.fromtimestamp(start / 1000, zone):%d %H:%M%z}" for start, _ in periods[1:4]] == expected
+
+
+@cluster_of(1)
+async def test_changed_schedule_is_not_reported_as_overdue(cluster: Members) -> None:
+    (member,) = cluster.nodes
+    Job(interval_seconds=10).add_to(member)
+    await asyncio.sleep(5)
+    await cluster.stop(member)
+    job = Job().add_to(member := await cluster.restart(member))
+    await asyncio.sleep(100)
+    assert (job.runs, member.jobs()[0].overdue_seconds) == ([], 0)
+
+
+# -- real threads and files --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+async def test_job_that_blocks_the_event_loop_keeps_its_role() -> None:
+    async def block(member: AsyncGossiper) -> None:
+        time.sleep(2.5)  # noqa: ASYNC251
+        reasons.append(member.not_ready_reason())
+        await asyncio.sleep(0.05)
+
+    reasons: list[str] = []
+    settings: dict[str, Any] = {"listen": "127.0.0.1:0", "interval_seconds": 0.1, "acceptable_pause_seconds": 1}
+    async with AsyncGossiper("blocked", **settings) as member, asyncio.timeout(60):
+        job = Job(block).add_to(member)
+        while member.jobs()[0].outcome in {"", "running"}:
+            await asyncio.sleep(0.05)
+        assert (member.jobs()[0].outcome, len(job.runs)) == ("succeeded", 1)
+        assert "blocked" in reasons[0]
+
+
+@pytest.mark.slow
+def test_guard_passes_the_role_on_and_ends_with_its_job(eventually: Callable[..., None]) -> None:
+    is_released, callers = threading.Event(), list[Gossiper]()
+
+    def relay(member: Gossiper, tenure: Tenure) -> None:
+        callers.append(member)
+        if len(callers) == 1:
+            member.report_progress(within_seconds=0.1)
+            is_released.wait(60)
+        tenure.sleep(60)
+
+    with Gossiper(GossipConfig.local()) as first, Gossiper(GossipConfig.local(seeds=(first.endpoint,))) as second:
+        for member in (first, second):
+            member.run_while_leader("job", partial(relay, member))
+        eventually(lambda: len(set(callers)) == 2)
+        assert callers[0].not_ready_reason() == ""
+        is_released.set()
+        callers[1].stop()
+        eventually(lambda: len(callers) >= 3 and callers[-1] is callers[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_user_directory_remembers_a_run(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    eventually: Callable[..., None],
+    caplog: pytest.LogCaptureFixture,
+    *,
+    is_corrupt: bool,
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    runs: list[Run] = []
+    for _ in range(2):
+        with reserve_port() as reserved:
+            listen = f"127.0.0.1:{reserved.getsockname()[1]}"
+        with Gossiper(GossipConfig.local(cluster_name="a/b", listen=listen)) as member:
+            member.run_periodically("job", runs.append, interval_seconds=365 * DAY)
+            eventually(lambda: member.leader("job") and member.jobs()[0].outcome == "succeeded")
+        if is_corrupt:
+            (path,) = tmp_path.glob("gossiper/*.jobs")
+            path.write_bytes(b"\xff")
+    assert len(runs) == 1 + is_corrupt
+    eventually(lambda: ("corrupt" in caplog.text) == is_corrupt)
