@@ -37,6 +37,7 @@ from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, run
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
 from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
+from peerkit.tls.secret import open_user_file
 
 # Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
 # is caused by the change under test. `make soak` searches for new examples.
@@ -57,6 +58,7 @@ for _name in ("GOSSIPER_SECRET", "GOSSIPER_SECRET_FILE", "GOSSIPER_PLAINTEXT"):
     os.environ.pop(_name, None)
 os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="state-")
 atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
+_USER_FILE: Final = open_user_file()
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
@@ -171,6 +173,23 @@ class ClusterFactory(Protocol):
     def __call__(self, nodes: int = 3, **settings: Any) -> list[NodeProcess]:
         """Start ``nodes`` nodes and wait until they see each other. The first node is the seed."""
         ...
+
+
+@pytest.fixture(autouse=True)
+def isolate_state_directory() -> Iterator[None]:
+    """Give each test its own ``XDG_STATE_HOME``, because the job records of an earlier test would suppress its runs.
+
+    The credentials are the same in all of them, so that a test can reach the nodes of a module's fixture.
+    """
+    with (
+        tempfile.TemporaryDirectory(prefix="state-", ignore_cleanup_errors=True) as state_home,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        directory = Path(state_home, _USER_FILE.parent.name)
+        directory.mkdir(mode=0o700)
+        shutil.copy(_USER_FILE, directory)
+        patch.setenv("XDG_STATE_HOME", state_home)
+        yield
 
 
 @pytest.fixture(autouse=True)
