@@ -17,7 +17,7 @@ app.conf.worker_proc_alive_timeout = 60  # Joining takes up to 30 seconds if a s
 cache: dict[str, dict[str, object]] = {}
 
 g = Gossiper("shop")
-g.run_periodically("report", lambda token: database.write_report(g, token), interval_seconds=database.REPORT_SECONDS)
+g.run_periodically("report", lambda run: database.write_report(g, run), interval_seconds=database.REPORT_SECONDS)
 g.on_event(lambda event: isinstance(event, UserEvent) and cache.pop(event.text, None))
 signals.worker_process_init.connect(lambda **_: g.start(), weak=False)
 # A pool process ends with os._exit, which skips the automatic stop at interpreter exit.

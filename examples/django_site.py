@@ -19,7 +19,7 @@ from django.urls import path
 from gossiper import Gossiper, UserEvent
 
 g = Gossiper("shop")
-g.run_periodically("report", lambda token: database.write_report(g, token), interval_seconds=database.REPORT_SECONDS)
+g.run_periodically("report", lambda run: database.write_report(g, run), interval_seconds=database.REPORT_SECONDS)
 g.on_event(lambda event: isinstance(event, UserEvent) and cache.delete(event.text))
 
 

@@ -2,16 +2,15 @@
 
 import os
 import sqlite3
-import time
 from contextlib import closing
 from typing import Any
 
-from gossiper import Gossiper
+from gossiper import Gossiper, Run
 
 REPORT_SECONDS = float(os.environ.get("REPORT_SECONDS", "10"))
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS prices (name TEXT PRIMARY KEY, price TEXT);
-CREATE TABLE IF NOT EXISTS reports (token INTEGER, worker INTEGER, written_at REAL);
+CREATE TABLE IF NOT EXISTS reports (token INTEGER, worker INTEGER, period TEXT UNIQUE);
 """
 
 
@@ -29,8 +28,12 @@ def write_price(name: str, price: str) -> None:
     execute("INSERT OR REPLACE INTO prices VALUES (?, ?)", name, price)
 
 
-def write_report(gossiper: Gossiper, token: int) -> None:
-    """Write a report, unless a later leader has written one. SQLite checks and writes in one atomic step."""
-    insert = "INSERT INTO reports SELECT ?, ?, ? WHERE NOT EXISTS (SELECT 1 FROM reports WHERE token > ?) RETURNING 1"
-    if not execute(insert, token, os.getpid(), time.time(), token):
-        gossiper.report_higher_token("report", execute("SELECT max(token) FROM reports")[0])
+def write_report(gossiper: Gossiper, run: Run) -> None:
+    """Write the period's report once, unless a later leader has written. SQLite checks and writes in one step."""
+    insert = "INSERT OR IGNORE INTO reports SELECT ?, ?, ? WHERE NOT EXISTS (SELECT 1 FROM reports WHERE token > ?)"
+    period = run.period.isoformat()
+    execute(insert, run.token, os.getpid(), period, run.token)
+    if not execute("SELECT 1 FROM reports WHERE period = ?", period):
+        gossiper.report_higher_token(run.role, execute("SELECT max(token) FROM reports")[0])
+        # Returning would count as a success, and the period would get no further attempt.
+        raise RuntimeError(f"the database has rejected the token {run.token}")

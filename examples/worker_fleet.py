@@ -9,13 +9,13 @@ import sqlite3
 import sys
 import time
 
-from gossiper import Gossiper
+from gossiper import Gossiper, Run
 
 
-def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper) -> None:
-    # Two workers can briefly both be the leader, so each job has a unique name and the database ignores duplicates.
+def schedule_jobs(db: sqlite3.Connection, gossiper: Gossiper, run: Run) -> None:
+    # Two workers can briefly both be the leader, so a job is named after its period, and duplicates are ignored.
     for shop in ("Paris", "Oslo", "Rome"):
-        db.execute("INSERT OR IGNORE INTO jobs (name) VALUES (?)", [f"report for {shop} at {time.strftime('%X')}"])
+        db.execute("INSERT OR IGNORE INTO jobs (name) VALUES (?)", [f"report for {shop} at {run.period:%F %T}"])
     # Reassign the unfinished jobs of dead workers. A job must therefore be safe to start twice.
     live_workers = json.dumps([member.host_id for member in gossiper.members(alive=True)])
     db.execute(
@@ -37,7 +37,9 @@ def main(path: str) -> None:
     db, scheduler_db = (sqlite3.connect(path, isolation_level=None, check_same_thread=False) for _ in range(2))
     db.execute("CREATE TABLE IF NOT EXISTS jobs (name TEXT PRIMARY KEY, worker TEXT, done BOOLEAN DEFAULT FALSE)")
     with Gossiper("jobs") as gossiper:
-        gossiper.run_periodically("scheduler", lambda _: schedule_jobs(scheduler_db, gossiper), interval_seconds=1)
+        gossiper.run_periodically(
+            "scheduler", lambda run: schedule_jobs(scheduler_db, gossiper, run), interval_seconds=1
+        )
         while True:
             run_next_job(db, gossiper)
             time.sleep(0.2)

@@ -81,7 +81,7 @@ API_PAGES: Final = {
 }
 _GOSSIPER_METHODS: Final = (
     "start stop members member is_alive publish watch events on_event owner owners leader run_periodically "
-    "run_while_leader report_higher_token set_health broadcast wait_settled leave"
+    "run_while_leader jobs report_higher_token set_health broadcast wait_settled leave"
 )
 _STORE_METHODS: Final = "get get_many apply scan close"
 _INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed|transaction_id"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import runpy
@@ -12,10 +11,9 @@ import socket
 import sqlite3
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -25,10 +23,11 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
+from job_drill import JobDrill, replace_job
 from pages import assert_output_matches, find_code_blocks, find_example, parse_session
 from sql_servers import find_program
 
-from gossiper import EndpointDead, Event, GossipConfig, Gossiper
+from gossiper import EndpointDead, Event, GossipConfig, Gossiper, Run
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -65,10 +64,10 @@ class Shop:
         exit_stack.enter_context(self._observer)
         exit_stack.callback(lambda: print(*self._observer.members(), sep="\n"))  # noqa: T201 - shown after a failure
 
-    def _read_reports(self) -> list[tuple[int, int, float]]:
+    def _read_reports(self) -> list[tuple[int, int, str]]:
         if not self._database.execute("SELECT 1 FROM sqlite_master WHERE name = 'reports'").fetchall():
             return []
-        return self._database.execute("SELECT token, worker, written_at FROM reports ORDER BY rowid").fetchall()
+        return self._database.execute("SELECT token, worker, period FROM reports ORDER BY rowid").fetchall()
 
     def wait_for_workers(self, count: int = WORKERS) -> None:
         self._eventually(lambda: len(self._observer.members(alive=True)) == count + 1, "all workers have joined")
@@ -122,14 +121,11 @@ class Shop:
         pytest.fail("no change has invalidated the caches of all workers")
 
 
-def check_reports(reports: list[tuple[int, int, float]]) -> None:
-    """Check that each token belongs to one worker, that tokens only rise, and that no period has two runs."""
-    earliest_period = -math.inf
-    for (token, worker, written_at), (next_token, next_worker, next_written_at) in pairwise(reports):
+def check_reports(reports: list[tuple[int, int, str]]) -> None:
+    """Check that each token belongs to one worker, and that tokens and periods only rise."""
+    for (token, worker, period), (next_token, next_worker, next_period) in pairwise(reports):
         assert next_token > token or (next_token, next_worker) == (token, worker), reports
-        # A run starts after the previous one has written, but it may itself write in a later period.
-        earliest_period = max(earliest_period + 1, written_at // PERIOD_SECONDS)
-        assert earliest_period <= next_written_at // PERIOD_SECONDS, reports
+        assert datetime.fromisoformat(next_period) > datetime.fromisoformat(period), reports
 
 
 @pytest.fixture
@@ -191,6 +187,12 @@ def project(tmp_path: Path, shop: Shop, eventually: Eventually) -> Project:
     return Project(tmp_path, shop.programs, eventually)
 
 
+@pytest.fixture
+def drill(tmp_path: Path) -> Iterator[JobDrill]:
+    with ExitStack() as exit_stack:
+        yield JobDrill(tmp_path, Programs(tmp_path, exit_stack))
+
+
 def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: Project, shop: Shop) -> None:
     first_output, second_output, _, _ = find_code_blocks(PAGE, "text")
     source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
@@ -200,7 +202,8 @@ def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: P
     _, token = project.wait_for_runs(first, first_output)
 
     # The second worker uses the variant that sends the job through the queue, to its only process.
-    project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", find_example(PAGE, "report.delay"), source))
+    variant = re.sub(r"cron=.*\)", "interval_seconds=5)", find_example(PAGE, "report.delay"))
+    project.save("tasks.py", re.sub(r"g\.run_periodically.*\n", variant, source))
     second = project.start("second", *find_command("second@"), "--concurrency", "1")
     shop.wait_for_workers(3)
     assert "writes the report" not in second.log
@@ -228,6 +231,22 @@ def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: P
     process_id, token = project.wait_for_runs(server, first_output)
     os.kill(process_id, signal.SIGKILL)
     assert project.wait_for_runs(server, second_output, above_token=token)[0] != process_id
+
+
+def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, drill: JobDrill, tmp_path: Path) -> None:
+    source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
+    (tmp_path / "tasks.py").write_text(replace_job(source))
+    # Celery reloads by executing its own command line, and exits if it loses a process before it is ready.
+    program, *arguments = find_command("first@")
+    drill.run(str(Path(sys.executable).with_name(program)), *arguments, "--loglevel", "info", ready_text=" ready.")
+
+
+def test_gunicorn_job_survives_a_crash_a_reload_and_a_restart(drill: JobDrill, tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "django", *find_command("startproject")[1:]], cwd=tmp_path, check=True)
+    (tmp_path / "mysite/jobs.py").write_text(replace_job(find_example(PAGE, "clearsessions")))
+    (config := tmp_path / "gunicorn.conf.py").write_text(find_example(PAGE, "post_worker_init"))
+    options = ("--workers", "2", "--config", str(config), "--bind", f"127.0.0.1:{drill.programs.port()}")
+    drill.run("-m", *find_command("mysite.wsgi"), *options)
 
 
 def test_environment_variables_join_two_hosts(monkeypatch: pytest.MonkeyPatch, eventually: Eventually) -> None:
@@ -291,33 +310,19 @@ def test_django_runs_one_job_and_invalidates_all_caches_while_recycling(shop: Sh
     shop.check_invalidation(get_prices, lambda price: CLIENT.put(url, content=price, timeout=30).raise_for_status())
 
 
-def test_database_rejects_a_lower_token_and_reports_the_highest(
+def test_database_ignores_a_repeated_period_and_fails_a_run_with_a_lower_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE", str(tmp_path / "db"))
     database, member = runpy.run_path(str(EXAMPLES / "shop_database.py")), Mock()
-    for token in (5, 5, 7, 5, 8):
-        database["write_report"](member, token)
-    assert database["execute"]("SELECT token FROM reports") == [5, 5, 7, 8]
+
+    def write_report(token: int, day: int) -> None:
+        database["write_report"](member, Run("report", token, datetime(2026, 1, day, tzinfo=UTC), 1))
+
+    for token, day in (5, 1), (5, 2), (7, 2), (7, 3):
+        write_report(token, day)
+    with pytest.raises(RuntimeError):
+        write_report(5, 4)
+    write_report(8, 4)
+    assert database["execute"]("SELECT token FROM reports ORDER BY rowid") == [5, 5, 7, 8]
     member.report_higher_token.assert_called_once_with("report", 7)
-
-
-def test_recorded_period_waits_for_the_broker_and_runs_once(tmp_path: Path, eventually: Eventually) -> None:
-    with reserve_port() as reserved, ExitStack() as stack:
-        port, write_report = reserved.getsockname()[1], Mock()
-        app = stack.enter_context(Celery("recipe", broker=f"redis://127.0.0.1:{port}", set_as_current=False))
-        recipe: dict[str, Any] = {"__name__": "recipe", "app": app, "write_report": write_report, "g": Mock()}
-        recipe["print"] = Mock()
-        exec(find_example(PAGE, "def write_report_once"), recipe)
-        stack.callback(recipe["store"].close)
-        outcome: Future[None] = Future()
-        threading.Thread(target=lambda: outcome.set_result(recipe["enqueue_report"](7)), daemon=True).start()
-        eventually(lambda: recipe["print"].called or outcome.done(), "the first attempt has failed")
-        command = [find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-        server = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL))
-        stack.callback(server.kill)
-        outcome.result(60)
-        assert recipe["store"].llen("celery") == 1
-        for token, period in (7, 100), (8, 100), (8, 101), (7, 99):
-            recipe["write_report_once"](token, period)
-        assert [call.args for call in write_report.call_args_list] == [(7,), (8,), (7,)]
