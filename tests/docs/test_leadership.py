@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import queue
 import sqlite3
-import sys
-import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 from members import Members, cluster_of
-from pages import assert_output_matches, find_code_blocks, find_example, parse_session
+from pages import assert_output_matches, find_code_blocks, find_example
 
-from gossiper import Gossiper
+from gossiper import AsyncGossiper, Gossiper, Run
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -27,11 +26,10 @@ PAGE = "leadership.md"
 
 @pytest.fixture
 def reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """Return the page's module ``reports``, which other examples can import."""
+    """Return the page's module ``reports``."""
     monkeypatch.chdir(tmp_path)
     module = ModuleType("reports")
     exec(find_example(PAGE, "CREATE TABLE"), vars(module))
-    monkeypatch.setitem(sys.modules, "reports", module)
     return module
 
 
@@ -46,53 +44,47 @@ def test_first_example_runs_the_job(monkeypatch: pytest.MonkeyPatch, eventually:
         eventually(lambda: len(lines) >= 2, "the job has run twice")
         raise KeyboardInterrupt
 
-    source = find_code_blocks(PAGE)[0].replace("import time\n", "").replace("seconds=5", "seconds=0.1")
-    names = {"print": lambda text, token, **_: lines.append(f"{text} {token}\n")}
+    source = find_code_blocks(PAGE)[0].replace("import time\n", "").replace("seconds=5", "seconds=1")
+    names = {"print": lambda *words, **_: lines.append(" ".join(map(str, words)) + "\n")}
     exec(source, {**names, "time": SimpleNamespace(sleep=press_ctrl_c)})
     (output,) = find_code_blocks(PAGE, "text")
     assert_output_matches(output, "".join(lines[:2]))
 
 
-def test_tenure_and_event_examples_follow_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tenure_example_follows_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPER_LISTEN", "127.0.0.1:0")
     monkeypatch.setenv("GOSSIPER_INTERVAL_SECONDS", "0.1")
     output: queue.SimpleQueue[tuple[object, ...]] = queue.SimpleQueue()
     names: dict[str, Any] = {"print": lambda *words: output.put(words)}
-    exec(find_example(PAGE, "relay_outbox") + find_example(PAGE, "log_leader"), names)
+    exec(find_example(PAGE, "relay_outbox"), names)
     g: Gossiper = names["g"]
     with g:
-        lines, deadline = set[tuple[object, ...]](), time.monotonic() + 60
-        while len(lines) < 2 and time.monotonic() < deadline:
-            lines.add(output.get(timeout=60))
-        leader = g.leader("outbox")
+        line, leader = output.get(timeout=60), g.leader("outbox")
         assert leader is not None
-        assert lines == {("outbox", "is led by", g.endpoint), ("relaying with token", leader.token)}
+        assert line == ("relaying with token", leader.token)
 
 
-@pytest.mark.usefixtures("reports")
-def test_database_rejects_the_isolated_leader(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(find_example(PAGE, "cluster.partition"), {})
-    ((_, documented),) = parse_session(*find_code_blocks(PAGE, "console"))
-    assert_output_matches(documented, capsys.readouterr().out, exact=True)
-    assert [line.split()[-1] for line in documented.splitlines()] == ["accepted", "leader", "accepted", "REJECTED"]
+def test_cron_example_is_valid() -> None:
+    exec(find_example(PAGE, "cron="), {"g": Gossiper("shop"), "send_invoices": print})
 
 
-@cluster_of(1)
-async def test_leader_recovers_from_a_higher_token_that_no_member_knows(cluster: Members, reports: ModuleType) -> None:
-    (node,) = cluster.nodes
-    await node.publish({"role": "report"})
+@cluster_of(3)
+async def test_leader_recovers_from_the_token_of_an_isolated_member(cluster: Members, reports: ModuleType) -> None:
+    outcomes: list[tuple[str, int]] = []
 
-    def get_token() -> int:
-        leader = node.leader("report")
-        return leader.token if leader else 0
+    async def write(node: AsyncGossiper, run: Run) -> None:
+        reports.write_report(node, run)
+        outcomes.append((node.endpoint, run.attempt))
 
-    await cluster.wait_until(lambda: get_token() > 0)
-    old_token = get_token()
-    assert reports.write_report(node, old_token + 10**10, "first"), "a leader whose clock is ahead writes"
-    assert not reports.write_report(node, old_token, "rejected")
-    await asyncio.sleep(2)
-    assert reports.write_report(node, get_token(), "second")
-    assert reports.write_report(node, get_token(), "second"), "a repeated run is harmless"
-    assert not reports.write_report(node, old_token + 10**10, "rejected")
+    for node in cluster.nodes:
+        node.run_periodically("report", partial(write, node), interval_seconds=100)
+    await asyncio.sleep(50)
+    ((leader, _),) = outcomes
+    isolated = next(node for node in cluster.nodes if node.endpoint != leader)
+    cluster.partition(isolated, [node for node in cluster.nodes if node is not isolated])
+    await asyncio.sleep(110)
+    cluster.network.heal_all()
+    await asyncio.sleep(80)
+    assert outcomes == [(leader, 1), (leader, 1), (isolated.endpoint, 1), (leader, 2)]
     with closing(sqlite3.connect("reports.db")) as database:
-        assert database.execute("SELECT day FROM reports ORDER BY day").fetchall() == [("first",), ("second",)]
+        assert database.execute("SELECT author FROM reports").fetchall() == [(leader,)] * 3

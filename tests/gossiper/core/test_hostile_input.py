@@ -10,7 +10,7 @@ import pytest
 from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.core.application_states import format_left_status, format_removed_status
-from gossiper.core.effects import CandidacyRequested, Publish, ReplyReceived, RequestReceived, SendReply, Stop
+from gossiper.core.effects import JobAdded, Publish, ReplyReceived, RequestReceived, SendReply, Stop
 from gossiper.core.messages import (
     ALL_BUCKETS,
     EndpointState,
@@ -236,7 +236,7 @@ def test_ack_cannot_acknowledge_values_in_the_name_of_another_member(has_buckets
 
 def test_forged_admission_revives_a_dead_leader_until_it_is_convicted_again() -> None:
     cluster = make_converged_cluster(4, failure_detection="monitors")
-    cluster.dispatch(C, CandidacyRequested("backup"))
+    cluster.dispatch(C, JobAdded("backup", None, 60.0))
     cluster.run(15)
     victim = cluster.engines[C].state
     state = replace(victim.table.local.build_state(), verdict=101)

@@ -49,6 +49,8 @@ KINDS = {
     **dict.fromkeys(("function", "callback", "register"), FUNCTION),
     "ttl_seconds": Kind(1, NOT_NUMBERS, (math.nan, 0, -1, math.inf, 10**400)),
     "reason": Kind("x", NOT_TEXT),
+    "cron": Kind("* * * * *", NOT_TEXT, (SURROGATE, "", "a b c d e")),
+    "timezone": Kind("UTC", NOT_TEXT, (SURROGATE, "", "../x", "Europe")),
     "host_id": Kind("x", NOT_TEXT, (SURROGATE, "")),
     "endpoint": Kind(PEER, (*NOT_TEXT, ("127.0.0.1", 9)), (SURROGATE, "", "a b:1", "host:99999")),
     "count": Kind(1, (*NOT_NUMBERS, None, 1.5), (-1,)),
@@ -79,6 +81,9 @@ def list_calls(
         valid = {p.name: kinds[p.name].valid for p in parameters if p.default is p.empty}
         for parameter in parameters:
             kind = kinds[parameter.name]  # A new parameter needs an entry in the table.
+            if name == "run_periodically":  # It needs exactly one schedule.
+                is_interval = parameter.name == "interval_seconds"
+                valid |= {"cron": None if is_interval else kinds["cron"].valid}
             for index, value in enumerate((*kind.wrong_types, *kind.wrong_values)):
                 if value is not None or parameter.default is not None:
                     yield method, {**valid, parameter.name: value}, parameter.name, index < len(kind.wrong_types)

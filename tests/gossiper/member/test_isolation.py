@@ -16,8 +16,8 @@ import pytest
 
 from gossiper import GossipConfig, Gossiper, LifecycleError
 from gossiper.member.engine_access import EngineAccess
-from gossiper.member.runs import Tenure
 from gossiper.member.protocol_loop import ProtocolLoop, _get_protocol_loop
+from gossiper.member.runs import Tenure
 from peerkit import log_queue
 from peerkit.logs import get_logger
 
