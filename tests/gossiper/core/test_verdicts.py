@@ -81,7 +81,10 @@ def test_digests_repair_a_missed_conviction_and_a_missed_readmission() -> None:
     # Only the seed can reach the victim, so that the other members depend on its verdict.
     cluster.cut_links -= {(SEED, VICTIM), (VICTIM, SEED)}
     cluster.run(15)
-    assert (cluster.get_liveness(VICTIM), get_verdicts(cluster, VICTIM)) == ({"alive"}, {3})
+    # A member that cannot reach the victim may suspect it until the seed has relayed a reply.
+    for _ in range(30):
+        assert (cluster.get_liveness(VICTIM) - {"suspect"}, get_verdicts(cluster, VICTIM)) == ({"alive"}, {3})
+        cluster.run(1)
 
 
 def test_ack_returns_a_higher_verdict_although_the_versions_are_equal(cluster: Cluster) -> None:
