@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     )
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
-    from gossiper.member.reports import LeaveReport
+    from gossiper.member.reports import JobReport, LeaveReport
     from gossiper.member.runs import Run, Tenure
     from gossiper.member.subscriptions import WatchedValue
 
@@ -71,6 +71,7 @@ __all__ = [
     "GossipConfig",
     "GossipError",
     "Gossiper",
+    "JobReport",
     "JoinError",
     "Leader",
     "LeaderChanged",
@@ -92,7 +93,7 @@ __all__ = [
 
 #: The modules are imported in this order until one has the name, so those that every member needs come first.
 _PUBLIC_NAME_MODULES = (
-    *("errors", "config", "member.gossiper", "member.subscriptions", "member.runs"),
+    *("errors", "config", "member.gossiper", "member.subscriptions", "member.runs", "member.reports"),
     *("core.application_states", "core.events", "core.messages", "core.owners", "explain.text"),
 )
 

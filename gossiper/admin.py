@@ -30,7 +30,7 @@ from gossiper.core.messages import Liveness
 from gossiper.errors import GossipError, LifecycleError, NotRunningError, PublishError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper
-from gossiper.member.reports import compute_evidence_ages
+from gossiper.member.reports import compute_evidence_ages, job_to_dict
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
 from peerkit.rpc.admission import require_operator
@@ -216,6 +216,12 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             failure=self._node.failure or "",
         )
         return fill_message(response, dataclasses.replace(info, counters=()), _LIVENESS_TO_PROTO)
+
+    @_rpc
+    async def ListJobs(self, _: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:  # noqa: N802
+        """Return the leader, the latest run and the next run of each role."""
+        jobs = [admin_pb2.JobView(**job_to_dict(report)) for report in self._node.jobs()]
+        return admin_pb2.ListJobsResponse(jobs=jobs, now=self._runner.clock().wall)
 
     @_rpc
     async def Explain(self, request: admin_pb2.ExplainRequest) -> admin_pb2.ExplainResponse:  # noqa: N802

@@ -33,6 +33,14 @@ TEXTS: Final = MappingProxyType(
         "gossiper_job_periods_skipped_total{role}": "Periods in which a job was not started, as counted by its leader.",
         "gossiper_job_periods_abandoned_total{role}": "Periods in which a job was started but did not succeed, as "
         "counted by its leader.",
+        "gossiper_job_leader{role,endpoint}": "1 for the endpoint that leads the role, or 0 with an empty endpoint if "
+        "the role is vacant. Every member reports the job gauges of all roles that have a candidate.",
+        "gossiper_job_outcome{role,outcome}": "1 for the state of the latest attempt. outcome is scheduled, running, "
+        "succeeded, failed, timed_out, interrupted, lost or abandoned.",
+        "gossiper_job_last_run_timestamp_seconds{role}": "Unix time at which the latest attempt started.",
+        "gossiper_job_next_run_timestamp_seconds{role}": "Unix time of the next attempt of a periodic job.",
+        "gossiper_job_overdue_seconds{role}": "Seconds since a periodic job was first due without having succeeded. "
+        "It is 0 during a punctual first attempt.",
         "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "

@@ -10,7 +10,7 @@ authentication, even if the member uses TLS. Wherever it is mounted, it rejects 
 and those in the setting ``web_hosts``, to prevent DNS rebinding.
 
 =============  =====================================================================================================
-``/``          the live status page, with the members, the leaders and the recent events
+``/``          the live status page, with the members, the leaders, their jobs and the recent events
 ``/live``      the page's data as server-sent events; each open connection occupies one thread
 ``/why``       the output of ``nodetool why`` for ``?endpoint=HOST:PORT``, which must be in the member's cluster view
 ``/metrics``   Prometheus metrics
@@ -31,15 +31,15 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.application_states import GONE_STATUSES, ApplicationState
+from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
-from gossiper.core.roles import ROLE_KEY, is_valid_role, parse_claims
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper
 from gossiper.member.history import EventHistory
 from gossiper.member.peer_views import collect_views
+from gossiper.member.reports import job_to_dict
 from peerkit.http import SECURITY_HEADERS, RequestGuard, respond, serve_metrics
 
 if TYPE_CHECKING:
@@ -180,6 +180,7 @@ class WebPage(RequestGuard):
             members = [view for view in self._node.members() if view.status not in GONE_STATUSES]
             parts = {
                 "members": json.dumps(self._describe_members(members)),
+                "jobs": json.dumps([job_to_dict(report) for report in self._node.jobs()]),
                 "views": self._views_cache.get_json(
                     max(_VIEWS_REFRESH_SECONDS_MIN, _VIEWS_REFRESH_SECONDS_PER_MEMBER * len(members)),
                     changed=bool(events),
@@ -205,7 +206,6 @@ class WebPage(RequestGuard):
         return {
             "cluster": node.config.cluster_name,
             "observer": node.endpoint,
-            "leaders": self._describe_leaders(members),
             "members": [
                 {
                     "endpoint": view.endpoint,
@@ -219,20 +219,6 @@ class WebPage(RequestGuard):
                 for view in members
             ],
         }
-
-    def _describe_leaders(self, members: Sequence[EndpointView]) -> list[dict[str, object]]:
-        """Return each role that has a candidate, with its leader and token, which are None if it is vacant."""
-        roles = {
-            role
-            for view in members
-            for role in (view.get(ROLE_KEY) or "", *parse_claims(view.get(ApplicationState.LEADERSHIP)))
-            if is_valid_role(role)
-        }
-        leaders = {role: self._node.leader(role) for role in sorted(roles)}
-        return [
-            {"role": role, "endpoint": leader and leader.endpoint, "token": leader and leader.token}
-            for role, leader in leaders.items()
-        ]
 
     def _record_handoffs(self, ring: Any) -> object:
         """Add an event for each member whose handoff state differs from the previous call, and return ``ring``."""

@@ -50,7 +50,7 @@ API_PAGES: Final = {
         "Joining a cluster": "Gossiper AsyncGossiper GossipConfig",
         "Members": "EndpointView Owner Status",
         "Metadata": "WatchedValue",
-        "Leadership": "Leader Tenure LeaderChanged",
+        "Leadership": "Leader Run Tenure JobReport LeaderChanged",
         "Events": "Event EndpointAlive EndpointDead StateChanged EndpointJoined EndpointLeft EndpointRestarted "
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
         "LocalStopped",

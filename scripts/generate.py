@@ -65,7 +65,11 @@ An application can also mount `gossiper.web.WebPage`, which serves both the stat
 
 Import [dashboard.json](monitoring/dashboard.json) into Grafana, and add [alerts.yml](monitoring/alerts.yml) to
 `rule_files` in `prometheus.yml`. The rules report members that are down, network partitions, overloaded nodes, disk
-errors, overdue repairs and lost partitions. Each alert's description names the next step."""
+errors, overdue jobs, overdue repairs and lost partitions. Each alert's description names the next step.
+
+`GossiperJobOverdue` fires when a periodic job has been [overdue](nodetool.md#check-the-jobs) for more than five
+minutes. Every member reports all jobs, so one `gossiper run --web 7300` in the cluster is enough for it. That member
+also keeps reporting while all workers are down."""
 METRICS_FOOTER = """
 ## Table comparison metrics
 

@@ -40,6 +40,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} encountered an internal error"
           description: "The node keeps running. Please report the traceback in its log as a bug."
+  - name: jobs
+    rules:
+      - alert: GossiperJobOverdue
+        # The retries of a period have started long before five minutes have passed.
+        expr: max by (role) (gossiper_job_overdue_seconds) > 300
+        # A member that has just started knows only old runs.
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The job {{ $labels.role }} is overdue by {{ $value | humanizeDuration }}"
+          description: "Run nodetool jobs to see its leader and its last outcome, and then read that leader's log."
   - name: sharding
     rules:
       - alert: HandoffIsBlocked

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
@@ -30,6 +31,7 @@ from gossiper.core.scheduler import compute_delay
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
+from peerkit.metrics import Sample
 
 logger = get_logger("gossiper.member.gossiper")
 
@@ -125,6 +127,36 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
         next_run_at=to_datetime(next_run_ms),
         overdue_seconds=max(0.0, now.wall - owed_ms / 1000),
     )
+
+
+def job_to_dict(report: JobReport) -> dict[str, Any]:
+    """Convert a report to a JSON-compatible dict with the fields of the admin service's ``JobView``."""
+    return {
+        "role": report.role,
+        "leader": report.leader and report.leader.endpoint,
+        "token": report.leader and report.leader.token,
+        "outcome": report.outcome,
+        "attempt": report.attempt,
+        "started_at": report.started_at and report.started_at.timestamp(),
+        "period_at": report.period and report.period.timestamp(),
+        "next_run_at": report.next_run_at and report.next_run_at.timestamp(),
+        "overdue_seconds": report.overdue_seconds,
+    }
+
+
+def iterate_job_gauges(reports: Iterable[JobReport]) -> Iterator[Sample]:
+    """Yield the gauges of each role. An unknown time has no series, because 0 would be shown as the year 1970."""
+    for report in reports:
+        role = ("role", report.role)
+        endpoint = "" if report.leader is None else report.leader.endpoint
+        yield Sample("gossiper_job_leader", float(report.leader is not None), (("endpoint", endpoint), role))
+        if report.outcome:
+            yield Sample("gossiper_job_outcome", 1.0, (("outcome", report.outcome), role))
+        if report.started_at is not None:
+            yield Sample("gossiper_job_last_run_timestamp_seconds", report.started_at.timestamp(), (role,))
+        if report.next_run_at is not None:
+            yield Sample("gossiper_job_next_run_timestamp_seconds", report.next_run_at.timestamp(), (role,))
+            yield Sample("gossiper_job_overdue_seconds", report.overdue_seconds, (role,))
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,7 +79,7 @@ from gossiper.member.persistence import (
     decode_saved_peers,
     select_gone_states,
 )
-from gossiper.member.reports import log_event
+from gossiper.member.reports import build_job_reports, iterate_job_gauges, log_event
 from gossiper.member.runs import RunQueue
 from gossiper.member.startup import (
     StartupResult,
@@ -650,6 +650,7 @@ class ProtocolRunner:
                 Sample("gossiper_monitored", float(sum(silence.has_arrivals for silence in silences.values()))),
                 Sample("gossiper_suspects", float(len(engine.state.peers.investigations))),
                 Sample("gossiper_log_records_dropped_total", float(get_dropped_count())),
+                *iterate_job_gauges(build_job_reports(engine, self.clock())),
             ]
 
         return self.access.read(collect)

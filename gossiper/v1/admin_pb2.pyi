@@ -361,6 +361,95 @@ class CounterView(_message.Message):
 Global___CounterView: _TypeAlias = CounterView  # noqa: Y015
 
 @_typing.final
+class ListJobsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobsRequest: _TypeAlias = ListJobsRequest  # noqa: Y015
+
+@_typing.final
+class ListJobsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOBS_FIELD_NUMBER: _builtins.int
+    NOW_FIELD_NUMBER: _builtins.int
+    now: _builtins.float
+    """The node's current Unix time in seconds."""
+    @_builtins.property
+    def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobView]:
+        """Sorted by role."""
+
+    def __init__(
+        self,
+        *,
+        jobs: _abc.Iterable[Global___JobView] | None = ...,
+        now: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs", "now", b"now"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobsResponse: _TypeAlias = ListJobsResponse  # noqa: Y015
+
+@_typing.final
+class JobView(_message.Message):
+    """The fields are documented in gossiper.JobReport. Times are Unix times in seconds, or 0 if they are unknown."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    PERIOD_AT_FIELD_NUMBER: _builtins.int
+    NEXT_RUN_AT_FIELD_NUMBER: _builtins.int
+    OVERDUE_SECONDS_FIELD_NUMBER: _builtins.int
+    role: _builtins.str
+    leader: _builtins.str
+    """The endpoint of the leader. It is empty, and the token is unset, if the role is vacant."""
+    token: _builtins.int
+    outcome: _builtins.str
+    attempt: _builtins.int
+    started_at: _builtins.float
+    period_at: _builtins.float
+    next_run_at: _builtins.float
+    overdue_seconds: _builtins.float
+    def __init__(
+        self,
+        *,
+        role: _builtins.str = ...,
+        leader: _builtins.str = ...,
+        token: _builtins.int | None = ...,
+        outcome: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        started_at: _builtins.float = ...,
+        period_at: _builtins.float = ...,
+        next_run_at: _builtins.float = ...,
+        overdue_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_token", b"_token", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_token", b"_token", "attempt", b"attempt", "leader", b"leader", "next_run_at", b"next_run_at", "outcome", b"outcome", "overdue_seconds", b"overdue_seconds", "period_at", b"period_at", "role", b"role", "started_at", b"started_at", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__token: _TypeAlias = _typing.Literal["token"]  # noqa: Y015
+    _WhichOneofArgType__token: _TypeAlias = _typing.Literal["_token", b"_token"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__token) -> _WhichOneofReturnType__token | None: ...
+
+Global___JobView: _TypeAlias = JobView  # noqa: Y015
+
+@_typing.final
 class LeaveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -49,6 +49,11 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.FromString,
                 _registered_method=True)
+        self.ListJobs = channel.unary_unary(
+                '/gossiper.v1.GossipAdminService/ListJobs',
+                request_serializer=gossiper_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=gossiper_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
+                _registered_method=True)
         self.Explain = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/Explain',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.ExplainRequest.SerializeToString,
@@ -114,6 +119,13 @@ class GossipAdminServiceServicer(object):
 
     def GetNodeInfo(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJobs(self, request, context):
+        """Lists each role that has a candidate, with its leader and the runs of its job. The node need not have the jobs.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -203,6 +215,11 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.GetNodeInfo,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.SerializeToString,
+            ),
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.ListJobsRequest.FromString,
+                    response_serializer=gossiper_dot_v1_dot_admin__pb2.ListJobsResponse.SerializeToString,
             ),
             'Explain': grpc.unary_unary_rpc_method_handler(
                     servicer.Explain,
@@ -331,6 +348,33 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/GetNodeInfo',
             gossiper_dot_v1_dot_admin__pb2.GetNodeInfoRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.GetNodeInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossiper.v1.GossipAdminService/ListJobs',
+            gossiper_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+            gossiper_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,7 +1,8 @@
-"""Tests of an embedded member's status page in a real browser: its layout, its event history and its leaders."""
+"""Tests of an embedded member's status page in a real browser: its layout, its event history, leaders and jobs."""
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -14,6 +15,8 @@ from playwright.sync_api import Page, expect
 from gossiper.testing import BlockingCluster
 from gossiper.web import WebPage
 from peerkit.http import WebListener
+
+YEAR_SECONDS = 365 * 86_400
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +107,7 @@ def test_events_survive_a_reload_and_a_reconnection_without_duplicates(site: Sit
 def test_page_shows_the_leader_and_token_of_each_role(site: Site) -> None:
     page, cluster, observer = site.page, site.cluster, site.observer
     expect(page.locator("#leaders")).to_contain_text("No member is a candidate")
-    cells = page.locator("#leader-rows td")
+    cells = page.locator("#leader-rows tr:not(.runs) td")
     hostile_role = "<img onerror=alert(1)>"
     first = cluster.start_node(metadata={"role": "web"})
     other = cluster.start_node()
@@ -124,3 +127,17 @@ def test_page_shows_the_leader_and_token_of_each_role(site: Site) -> None:
     second = cluster.start_node(metadata={"role": "web"})
     expect(cells).to_have_text([*other_row, *describe("web", second.endpoint)])
     expect(page.locator("#members summary:has(.badge) b:not(.name)")).to_have_text([other.endpoint, second.endpoint])
+
+
+def test_page_shows_the_last_run_the_next_run_and_the_delay_of_each_job(site: Site) -> None:
+    worker = site.cluster.start_node()
+    worker.run_periodically("broken", lambda _run: 1 / 0, interval_seconds=YEAR_SECONDS)
+    worker.run_periodically("healthy", lambda _run: None, interval_seconds=YEAR_SECONDS)
+    broken, healthy = (site.page.locator("#leader-rows .runs").nth(index) for index in range(2))
+    expect(broken.locator(".warning")).to_have_text([re.compile("failed"), re.compile("overdue")])
+    expect(healthy).to_contain_text("succeeded", use_inner_text=True)
+    expect(healthy).to_be_visible()
+    expect(healthy.locator(".warning")).to_have_count(0)
+    report = site.observer.jobs()[1]
+    shown_seconds = healthy.locator("time").evaluate_all("times => times.map(time => Date.parse(time.title) / 1000)")
+    assert shown_seconds == [int(time.timestamp()) for time in (report.started_at, report.next_run_at) if time]

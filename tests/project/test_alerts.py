@@ -24,6 +24,7 @@ CASES = [
     ("NodeIsOverloaded", "gossiper_local_health_score", "2x120", "3x120"),
     ("GenerationNotWritten", "gossiper_generations_not_persisted_total", ONE, RISING),
     ("InternalError", "gossiper_internal_errors_total", ONE, RISING),
+    ("GossiperJobOverdue", 'gossiper_job_overdue_seconds{role="report"}', "70x120", "0+60x120"),
     ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
     ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
