@@ -2,9 +2,9 @@
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N / 10 schedules of faults, N gossip clusters, N / 4 clusters with leaders, and N / 20 each of key-value
-stores, overloaded clusters and sharded clusters. It also checks that the memory use of real nodes stays constant over
-50 * N requests.
+simulates N / 10 schedules of faults, N gossip clusters, N clusters with a periodic job, N / 4 clusters with leaders,
+and N / 20 each of key-value stores, overloaded clusters and sharded clusters. It also checks that the memory use of
+real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -56,6 +56,7 @@ def main() -> int:
         [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
+        [*simulation, "--count", str(options.seeds), "--schedules"],
         [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
         *([*simulation, "--count", reduced_count, *flags] for flags in EXPENSIVE_SIMULATIONS),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],

@@ -4,6 +4,6 @@ The nodes are real, and only the clock, disk and network are simulated. A node i
 key-value store node with gossip, replication and repair. The seed determines everything: what is published and
 written, and which faults are injected. During a run, each node's view is checked after every engine step against what
 the other nodes published (``observer``), and every row is checked against what clients wrote (``rows``). Then fault
-injection stops, and the cluster must converge (``convergence``). Other modes check leadership (``leadership``), the
-behavior of members that are starved of CPU (``overload``), and the handoff of partitions (``sharded``).
+injection stops, and the cluster must converge (``convergence``). Other modes check leadership (``leadership``),
+periodic jobs (``jobs``), members that are starved of CPU (``overload``), and the handoff of partitions (``sharded``).
 """

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from tests.simulation.options import NODES_MAX, SECONDS, SHARDED_SECONDS, Options
+from tests.simulation.options import JOB_SECONDS, NODES_MAX, SECONDS, SHARDED_SECONDS, Options
 from tests.simulation.run import run_seed
 
 
@@ -20,6 +20,7 @@ from tests.simulation.run import run_seed
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds.")
 @click.option("--store", is_flag=True, help="Simulate key-value store nodes, with replication and repair.")
 @click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
+@click.option("--schedules", is_flag=True, help="Count the starts and completions of a periodic job in each period.")
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
 @click.option("--sharded", is_flag=True, help="Simulate a sharded cluster whose nodes join, leave and lose stores.")
 @click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
@@ -27,7 +28,8 @@ from tests.simulation.run import run_seed
 @click.option(
     "--seconds",
     type=click.FloatRange(1),
-    help=f"Virtual seconds of fault injection. The default is {SECONDS:g}, or {SHARDED_SECONDS:g} with --sharded.",
+    help=f"Virtual seconds of random faults. The default is {SECONDS:g}, or {SHARDED_SECONDS:g} with --sharded, "
+    f"or {JOB_SECONDS:g} with --schedules.",
 )
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
@@ -38,6 +40,10 @@ def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
         raise click.UsageError("--overload cannot be combined with --store or --leaders")
     if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb")):
         raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload or --lmdb")
+    if settings["schedules"]:
+        if any(settings[name] for name in ("store", "leaders", "overload", "sharded", "lmdb", "nodes")):
+            raise click.UsageError("--schedules cannot be combined with another mode or with --nodes")
+        settings["seconds"] = settings["seconds"] or JOB_SECONDS
     settings["seconds"] = settings["seconds"] or (SHARDED_SECONDS if settings["sharded"] else SECONDS)
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()

@@ -20,7 +20,6 @@ from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
 from tests.simulation.store import StoreMachine
-from tests.simulation.tenures import LeaderMachine
 from tests.simulation.violation import Violation
 from tests.simulation.world import FaultPhaseEndedError, World
 
@@ -71,7 +70,7 @@ async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault]
 
 def _choose_victim(world: World, rng: Random) -> Machine:
     """Choose a machine. Every second fault hits a leader if there is one, because few of the others change anything."""
-    leaders = [machine for machine in world.machines if isinstance(machine, LeaderMachine) and machine.is_leading]
+    leaders = [machine for machine in world.machines if machine.is_leading]
     return rng.choice(leaders if leaders and rng.random() < 0.5 else world.machines)
 
 

@@ -85,6 +85,11 @@ class Machine:
         """The gossiper that runs on this machine, standalone or inside a store node."""
         return self.node if isinstance(self.node, AsyncGossiper) else None
 
+    @property
+    def is_leading(self) -> bool:
+        """Whether the node on this machine names itself as the leader of the simulated role, if there is one."""
+        return False
+
     def create_node(self, process: Process) -> Node:
         """Create a node without starting it. This is called from within the node's process."""
         config = GossipConfig(

@@ -49,6 +49,8 @@ class SimulatedNetwork(MemoryNetwork):
         """The extra latency of all messages to and from each endpoint."""
         self.reliable_endpoints: frozenset[str] = frozenset()
         """The endpoints among which links are reliable, regardless of ``links``."""
+        self.rejects_cut_links = False
+        """Whether a call over a cut link is refused instead of dropped, as by a firewall."""
         self.counts: Counter[str] = Counter()
         """The number of injected message faults, by kind."""
         self.processes: dict[str, Process] = {}
@@ -136,6 +138,9 @@ class SimulatedNetwork(MemoryNetwork):
     async def call(self, source: str, target: str, service: str, method: str, data: bytes) -> bytes:
         """Make a unary call unless the calling process was killed, and report an unexpected rejection."""
         _check_alive()
+        if self.rejects_cut_links and self.is_cut(source, target):
+            await asyncio.sleep(self.links.latency_seconds[0])
+            raise ConnectionRefusedError(f"{target}: connection refused")
         try:
             return await super().call(source, target, service, method, data)
         except PeerProtocolError as error:

@@ -13,10 +13,13 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, NamedTuple
 
+from tests.simulation.jobs.plan import Family, Plan, draw_plan
+
 NODES_MAX: Final = 100
 #: The default durations of the fault phase. A virtual second of a sharded cluster takes far more CPU time.
 SECONDS: Final = 45.0
 SHARDED_SECONDS: Final = 25.0
+JOB_SECONDS: Final = 20.0
 #: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
 SEEDS_PER_CHURN: Final = 8
 CHURN_NODES: Final = 7
@@ -35,6 +38,8 @@ class Options:
     """Whether to run key-value store nodes instead of standalone gossipers."""
     leaders: bool = False
     """Whether to check leadership instead of the convergence of states."""
+    schedules: bool = False
+    """Whether to check the runs of a periodic job."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
     sharded: bool = False
@@ -49,7 +54,7 @@ class Options:
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
-        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb
+        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--schedules"] * self.schedules
         arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--sharded"] * self.sharded
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
@@ -162,6 +167,8 @@ class Swarm:
     min_members: int = 1
     has_churn: bool = False
     """Whether members are recycled on a healthy network, instead of the fault phase."""
+    plan: Plan | None = None
+    """The scenario and the job of a run with ``schedules``."""
 
 
 def draw_swarm(options: Options, rng: Random) -> Swarm:
@@ -198,6 +205,19 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
             fault_seconds_max=rng.choice([5.0, 25.0]),
             operations_per_second=rng.uniform(0.5, 5.0),
             repair_period_seconds=draw_rate(0.25, 20.0, 40.0),
+        )
+    if options.schedules:
+        plan = draw_plan(options.seed, rng)
+        # A record from a clock that is over a minute ahead is ignored by design, so its run may be repeated.
+        job_rates = {name: 2 * draw_rate(*bounds) for name, bounds in LEADER_RATES.items() if name != "wrong_year"}
+        return replace(
+            swarm,
+            plan=plan,
+            nodes=plan.nodes,
+            seeds=min(swarm.seeds, plan.nodes) if plan.family is Family.MIXED else plan.nodes,
+            rates=job_rates,
+            clock_error_seconds_max=rng.choice([2.0, 15.0]),
+            fault_seconds_max=rng.choice([5.0, 25.0]),
         )
     if options.overload:
         return replace(swarm, nodes=options.nodes or rng.randint(*OVERLOAD_NODES), detection="monitors")

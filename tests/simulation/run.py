@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import tempfile
 import traceback
@@ -17,6 +18,7 @@ from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.clients import Clients
 from tests.simulation.convergence import choose_core, wait_for_convergence
 from tests.simulation.faults import check_live_members_are_not_replaced, heal, inject_faults
+from tests.simulation.jobs.scenarios import run_job_phases
 from tests.simulation.leadership import run_leadership_phases
 from tests.simulation.observer import observe_engines
 from tests.simulation.options import LARGE_NODES, Options
@@ -33,6 +35,8 @@ _FINISH_TIMEOUT_SECONDS: Final = 3_600.0
 #: How long all standalone gossipers are suspended after they start, and how long they then get to reconnect.
 _SUSPENDED_SECONDS: Final = 60.0
 _RECONNECT_SECONDS: Final = 5.0
+#: The number of allocations between two garbage collections.
+_GC_THRESHOLD: Final = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +60,14 @@ def run_seed(options: Options) -> SeedResult:
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
         _disable_logging_and_fsync(),
+        _collect_garbage_rarely(),
         ProcessRunner(limit_seconds=options.seconds + _FINISH_TIMEOUT_SECONDS) as runner,
     ):
         world = (ShardedWorld if options.sharded else World)(options, Path(directory))
         with ExitStack() as stack:
             if isinstance(world, ShardedWorld):
                 stack.enter_context(world.patch_library())
-            elif not (options.leaders or options.overload):
+            elif not (options.leaders or options.schedules or options.overload):
                 world.observers = stack.enter_context(observe_engines(world.owners, world.network, world.report))
             if options.store and not options.sharded:
                 stack.enter_context(patch_repair(world.create_rng("strategies")))
@@ -102,6 +107,8 @@ async def _run_phases(world: World) -> None:
         await run_sharded_phases(world)
     elif world.options.leaders:
         await run_leadership_phases(world)
+    elif world.options.schedules:
+        await run_job_phases(world)
     elif world.options.overload:
         await run_overload_phases(world)
     else:
@@ -135,6 +142,17 @@ async def _run_state_phases(world: World) -> None:
 def _get_first_violation(group: BaseExceptionGroup[Violation]) -> Violation:
     first = group.exceptions[0]
     return _get_first_violation(first) if isinstance(first, BaseExceptionGroup) else first
+
+
+@contextmanager
+def _collect_garbage_rarely() -> Iterator[None]:
+    """Save CPU time, because a run allocates many short-lived objects."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 @contextmanager

@@ -16,7 +16,16 @@ from antientropy.core.rows import Row
 from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
-from tests.simulation.options import GOSSIP_RATES, LEADER_RATES, SHARDED_RATES, SHARDED_SECONDS, STORE_RATES, Options
+from tests.simulation.jobs.plan import FAMILIES
+from tests.simulation.options import (
+    GOSSIP_RATES,
+    JOB_SECONDS,
+    LEADER_RATES,
+    SHARDED_RATES,
+    SHARDED_SECONDS,
+    STORE_RATES,
+    Options,
+)
 from tests.simulation.process import Cpu, KilledError, Process, ProcessRunner
 from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
@@ -57,6 +66,12 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert counts["tenures"] > 1
     assert counts["writes accepted"]
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
+
+
+@pytest.mark.parametrize("seed", range(2 * len(FAMILIES)))
+def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
+    counts = assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))
+    assert counts["runs started"]
 
 
 def test_failover_is_measured_from_the_first_detection() -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter, deque
+from functools import cached_property
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 from gossiper.testing.virtual_loop import START_MONOTONIC_SECONDS
+from tests.simulation.jobs.machine import JobMachine
+from tests.simulation.jobs.oracle import Runs
 from tests.simulation.machine import Machine
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import Observer
@@ -61,6 +64,12 @@ class World:
         """The event loop, which is remembered because a simulated thread job logs without a running one."""
         self._hash = hashlib.sha256()
         self._faults_over = asyncio.Event()
+
+    @cached_property
+    def runs(self) -> Runs:
+        """The history of the job in a run with ``schedules``."""
+        assert self.swarm.plan is not None
+        return Runs(self.swarm.plan, self.report, self.log, self.counts)
 
     def create_rng(self, name: str) -> Random:
         """Create an independent random number generator, seeded with the run's seed and ``name``."""
@@ -127,6 +136,8 @@ class World:
             machine = LeaderMachine(
                 number, self.network, directory, rng, settings, tenures=self.tenures, report=self.report, log=self.log
             )
+        elif self.options.schedules:
+            machine = JobMachine(number, self.network, directory, rng, settings | gossip, runs=self.runs)
         else:
             machine = Machine(number, self.network, directory, rng, settings | gossip)
         machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
