@@ -26,6 +26,8 @@ class Claim(NamedTuple):
     """The number of members that the leader reached when it chose the ballot, including itself."""
     passed_token: int = 0
     """The token of the last tenure that this member gave up because its job failed. It puts the member last in line."""
+    has_job: int = 0
+    """1 if the member has a job for the role, and 0 if it only publishes the role."""
 
 
 def is_valid_role(role: str) -> bool:

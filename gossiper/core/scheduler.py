@@ -1,6 +1,6 @@
 """Decides when the local jobs run. All transitions of a run are made in this module.
 
-A run is *saved* to disk, then *announced* to the peers, then *executed*, and may be *overdue* until its function has
+A run is *saved* to disk, then *announced* to the peers, then *executed*, and may be *ending* until its function has
 returned. These invariants hold:
 
 1. Only the leader starts a run, and only while its view is current. A job never overlaps with itself on one member.
@@ -45,6 +45,7 @@ from gossiper.core.jobs.schedule import CronSchedule, Schedule, to_datetime
 from gossiper.core.member import NEVER
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
+from gossiper.limits import TOKEN_MAX
 
 #: The delays before the second and the third attempt of a period.
 RETRY_SECONDS: Final = (10.0, 60.0)
@@ -56,7 +57,7 @@ CRASH_SECONDS: Final = (0.0, 0.0, 0.0, 10.0, 60.0)
 STABLE_SECONDS: Final = 60.0
 #: The number of consecutive failures after which a leader passes its role on, so the third attempt runs elsewhere.
 FAILURES_MAX: Final = 2
-#: How long a function may take to return after its timeout, before its member stops being a candidate.
+#: How long a function may take to return after its run has ended, before its member stops being a candidate.
 STUCK_SECONDS: Final = 1.0
 #: How long a member keeps its role after a run although it is not serving. The watchdog needs this to see it recover.
 RECOVERY_SECONDS: Final = 2.0
@@ -69,13 +70,13 @@ SKIPS_COUNTED_MAX: Final = 10_000
 
 
 class _Stage(Enum):
+    """The stages of a run. At its deadline, each of the first three gives way to the next."""
+
     SAVING = auto()
     ANNOUNCING = auto()
     EXECUTING = auto()
-    OVERDUE = auto()
-    """The run has timed out, but its function has not returned."""
-    ENDED = auto()
-    """The tenure has ended, but the function has not returned."""
+    ENDING = auto()
+    """The run has timed out or its tenure has ended, but its function has not returned."""
 
 
 @dataclass(slots=True)
@@ -139,7 +140,7 @@ class Scheduler:
     def start_round(self) -> None:
         """Schedule a check of what depends on the wall clock, which may be adjusted at any time."""
         if self._jobs or self.records.highest:
-            self.records.start_round(self.roles)
+            self.records.start_round()
             self._needs_step = True
 
     def handle(self, event: JobEvent) -> list[Effect]:
@@ -155,7 +156,7 @@ class Scheduler:
                 self._handle_save(records, previous)
             case GuardExpired(role):
                 if (run := self._jobs[role].run) is not None and run.stage is _Stage.EXECUTING:
-                    run.deadline = NEVER
+                    run.deadline = self._state.now.monotonic
             case RunFinished(role, outcome):
                 return self._finish(self._jobs[role], outcome)
         return []
@@ -166,7 +167,7 @@ class Scheduler:
             run = job.run
             if run is None or run.stage is not _Stage.SAVING or records.get(role) != run.record:
                 continue
-            run.deadline = NEVER
+            run.deadline = self._state.now.monotonic
             # Workers of one machine share the file. One that has not been discovered yet may have been first.
             other = previous.get(role)
             if other is not None and (other.period_ms, other.attempt) == (run.record.period_ms, run.record.attempt):
@@ -224,12 +225,14 @@ class Scheduler:
                 job.run.version = local.states_version
 
     def _has_come(self, time: float) -> bool:
+        """Return True if the monotonic ``time`` has come, and otherwise schedule a step for it."""
         if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
             return True
         self.due = min(self.due, time)
         return False
 
     def _has_current_view(self) -> bool:
+        """Return True if the view is current, and otherwise request the exchanges that make it so."""
         if self._leadership.contact.is_view_current:
             return True
         self._needs_step = self._needs_exchange = True
@@ -254,7 +257,7 @@ class Scheduler:
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
-        self._has_come(job.run.deadline)
+        self.due = min(self.due, job.run.deadline)
         return [*self._report_missed_periods(job, last), SaveRecords({job.role: attempt})]
 
     def _review(self, job: _Job) -> RunRecord | None:
@@ -265,9 +268,12 @@ class Scheduler:
         now = self._state.now
         if not job.period[0] <= now.wall_ms < job.period[1]:
             job.period = job.schedule.find_period(now.wall_ms)
-        self._has_come(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
-        if last is not None and last.token < token and job.period[0] <= last.period_ms < job.period[1] != last.next_ms:
-            last = last._replace(token=token, next_ms=job.period[1])
+        self.due = min(self.due, now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
+        start_ms, end_ms = job.period
+        if last is None or last.token >= token or last.next_ms == end_ms:
+            return last
+        if start_ms <= last.period_ms < end_ms:
+            last = last._replace(token=token, next_ms=end_ms)
             self.records.merge({job.role: last})
         return last
 
@@ -278,9 +284,10 @@ class Scheduler:
         first = RunRecord(period_ms, 1, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
         if job.schedule is None:
             return None if job.finished_token == token else _continue_after(last, first)
-        if last is None:
-            is_new_cron = isinstance(job.schedule, CronSchedule) and now_ms - period_ms > FIRST_CRON_DELAY_MS_MAX
-            return first._replace(attempt=0, outcome=Outcome.SCHEDULED, started_ms=0) if is_new_cron else first
+        # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
+        if last is None or last.period_ms < period_ms < last.next_ms:
+            is_late = isinstance(job.schedule, CronSchedule) and now_ms - period_ms > FIRST_CRON_DELAY_MS_MAX
+            return first._replace(attempt=0, outcome=Outcome.SCHEDULED) if is_late else first._replace(owed_ms=now_ms)
         if last.period_ms < period_ms:
             is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
             return first._replace(owed_ms=last.owed_ms) if is_owed else first
@@ -300,7 +307,7 @@ class Scheduler:
         if job.schedule is None or last is None or not last.next_ms or last.period_ms == period_ms:
             return []
         effects = [] if last.is_settled else _report_abandonment(job.role, last)
-        starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.period_ms))
+        starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.next_ms - 1))
         if count := len(list(islice(starts_ms, SKIPS_COUNTED_MAX))):
             text = (
                 f"the job {job.role!r} has skipped {count} period(s) after that of {_format_period(last)}, because no "
@@ -315,7 +322,7 @@ class Scheduler:
     # -- during a run ------------------------------------------------------------------------------------------------
 
     def _advance(self, job: _Job, run: _Run) -> list[Effect]:
-        if run.stage in (_Stage.OVERDUE, _Stage.ENDED):
+        if run.stage is _Stage.ENDING:
             if self._has_come(run.deadline):
                 # A thread cannot be cancelled, so only another member can run the job until it returns.
                 run.deadline = math.inf
@@ -325,6 +332,10 @@ class Scheduler:
             return self._interrupt(job, run)
         if run.stage is _Stage.EXECUTING:
             return self._supervise(job, run)
+        # A run that has waited through a pause or a partition must not start long after its period.
+        is_outdated = 0 < run.record.next_ms < self._state.now.wall_ms - 1000 * 2 * RECORD_WAIT_SECONDS
+        if self._is_stopping or is_outdated:
+            return self._interrupt(job, run)
         return self._announce(job, run)
 
     def _announce(self, job: _Job, run: _Run) -> list[Effect]:
@@ -334,7 +345,7 @@ class Scheduler:
             if not self._has_come(run.deadline):
                 return []
             self.records.merge({job.role: run.record})
-            run.stage, run.deadline = _Stage.ANNOUNCING, self._state.now.monotonic + RECORD_WAIT_SECONDS
+            self._enter(run, _Stage.ANNOUNCING, RECORD_WAIT_SECONDS)
         if self.records.highest.get(job.role) != run.record:  # Another leader has made this attempt, or a later one.
             job.run = None
             return []
@@ -347,8 +358,7 @@ class Scheduler:
 
     def _execute(self, job: _Job, run: _Run) -> list[Effect]:
         now, record = self._state.now, run.record
-        run.stage, run.deadline = _Stage.EXECUTING, now.monotonic + job.timeout_seconds
-        self._has_come(run.deadline)
+        self._enter(run, _Stage.EXECUTING, job.timeout_seconds)
         if job.schedule is not None:
             # Without a timeout, a process that hangs during a run must still lose the role eventually.
             period_deadline = now.monotonic + max(STABLE_SECONDS, record.next_ms / 1000 - now.wall)
@@ -361,16 +371,19 @@ class Scheduler:
             # A leader on the other side of a partition has written a later record, but this run is the one that lasts.
             run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
             self.records.merge({job.role: run.record})
-        if not self._has_come(run.deadline):
-            return []
-        run.stage, run.deadline = _Stage.OVERDUE, self._state.now.monotonic + STUCK_SECONDS
-        self._has_come(run.deadline)
-        return [EndRun(job.role), *self._conclude(job, run, Outcome.TIMED_OUT)]
+        return self._end(job, run, Outcome.TIMED_OUT) if self._has_come(run.deadline) else []
+
+    def _end(self, job: _Job, run: _Run, outcome: Outcome) -> list[Effect]:
+        self._enter(run, _Stage.ENDING, STUCK_SECONDS)
+        return [EndRun(job.role), *self._conclude(job, run, outcome)]
+
+    def _enter(self, run: _Run, stage: _Stage, seconds: float) -> None:
+        run.stage, run.deadline = stage, self._state.now.monotonic + seconds
+        self.due = min(self.due, run.deadline)
 
     def _interrupt(self, job: _Job, run: _Run) -> list[Effect]:
         if run.stage is _Stage.EXECUTING:
-            run.stage, run.deadline = _Stage.ENDED, math.inf
-            return [EndRun(job.role), *self._conclude(job, run, Outcome.INTERRUPTED)]
+            return self._end(job, run, Outcome.INTERRUPTED)
         if run.stage in (_Stage.SAVING, _Stage.ANNOUNCING):
             job.run = None
             return self._conclude(job, run, Outcome.INTERRUPTED)
@@ -396,7 +409,7 @@ class Scheduler:
         if job.schedule is not None:
             self._leadership.set_busy(job.role, now.monotonic + RECOVERY_SECONDS)
         elif now.wall_ms - record.started_ms > 1000 * STABLE_SECONDS:
-            record, job.failure_count = record._replace(attempt=1), 0
+            job.failure_count = 0
         if outcome is Outcome.SUCCEEDED:
             job.failure_count, job.finished_token = 0, record.token
         elif outcome is not Outcome.INTERRUPTED:
@@ -442,8 +455,10 @@ def compute_delay(last: RunRecord, period_ms: int) -> float:
 
 def _continue_after(last: RunRecord | None, first: RunRecord) -> RunRecord:
     """Return the next attempt of a job without a schedule. The attempts of a series of failures are numbered."""
-    has_failed = last is not None and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
-    attempt = min(last.attempt + 1, 2**31) if last is not None and has_failed else 1
+    attempt = 1
+    if last is not None and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+        was_stable = first.started_ms - last.started_ms > 1000 * STABLE_SECONDS
+        attempt = 1 if was_stable else min(last.attempt + 1, TOKEN_MAX)
     return first._replace(period_ms=_choose_period_after(last, first.started_ms), attempt=attempt)
 
 

@@ -627,7 +627,7 @@ class Gossiper(GossiperBase):
         """Reset the application watchdog to signal that the application is making progress. This method does not block.
 
         If the next call does not arrive within ``within_seconds``, the node reports itself as up but not serving until
-        the method is called again. The watchdog is inactive before the first call.
+        the method is called again. The watchdog is inactive before the first call, and after its thread has exited.
 
         A call from the thread of a job guards only that run. If the next call is late, the run has timed out and the
         role passes to another member, but the node keeps serving. The guard ends when the function returns.

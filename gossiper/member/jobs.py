@@ -140,7 +140,9 @@ class _Jobs:
         """Start the jobs that were added before the member started."""
         with self._lock, suppress(NotRunningError):  # The member may already be stopping.
             self._is_started = True
-            for job in self._jobs if not self._is_stopped else ():
+            if self._is_stopped:
+                return
+            for job in self._jobs:
                 self._start_job(job)
 
     def _start_job(self, job: _Job) -> None:

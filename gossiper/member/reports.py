@@ -113,14 +113,14 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
     if not record.next_ms:
         return report
     next_run_ms, owed_ms = record.next_ms, record.owed_ms
-    is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms == record.period_ms
+    is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms >= record.period_ms
     if is_punctual or record.outcome in (Outcome.SCHEDULED, Outcome.SUCCEEDED):
         owed_ms = record.next_ms
     if not record.is_settled and record.outcome != Outcome.RUNNING:
         next_run_ms = min(next_run_ms, round(1000 * (changed_wall + compute_delay(record, record.period_ms))))
     # Nobody records the loss of an attempt while the role has no leader.
     if is_punctual and report.leader is None:
-        owed_ms = record.period_ms
+        owed_ms = record.owed_ms
     return replace(
         report,
         period=to_datetime(record.period_ms) if record.attempt else None,

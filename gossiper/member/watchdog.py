@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from contextlib import suppress
 
 
@@ -22,6 +23,7 @@ class ApplicationWatchdog:
         self.poll_interval_seconds = poll_interval_seconds
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timeout_seconds = math.inf
+        self._thread: threading.Thread | None = None
         self._heartbeat_count = 0
         self._last_seen_count = 0
         self._missed_polls = 0
@@ -33,7 +35,7 @@ class ApplicationWatchdog:
 
     def record_heartbeat(self, within_seconds: float) -> None:
         """Record a heartbeat and expect the next one within ``within_seconds``. This may be called from any thread."""
-        self._timeout_seconds = within_seconds
+        self._timeout_seconds, self._thread = within_seconds, threading.current_thread()
         self._heartbeat_count += 1
 
     def poll(self) -> str:
@@ -42,6 +44,9 @@ class ApplicationWatchdog:
         The reported duration changes only each time the stall doubles in length, which limits how often the health
         status is republished.
         """
+        # A guard ends with the work that it guards. Otherwise a finished thread would leave the member not serving.
+        if self._loop is None and self._thread is not None and not self._thread.is_alive():
+            return ""
         if self._heartbeat_count != self._last_seen_count:
             self._last_seen_count = self._heartbeat_count
             self._missed_polls = 0

@@ -21,7 +21,8 @@ STEADY_INTERVALS: Final = 10
 CURRENT_INTERVALS: Final = 2
 #: How long no exchange shows that after a pause. The peer may have been paused too, as on a host that was frozen.
 PAUSE_INTERVALS: Final = 5
-_MEMBER_STATUSES: Final = (Status.NORMAL, Status.LEAVING)
+#: The statuses of the members that count for a side.
+MEMBER_STATUSES: Final = (Status.NORMAL, Status.LEAVING)
 
 
 class Contact:
@@ -58,10 +59,12 @@ class Contact:
         return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
 
     def find_steady_peers(self) -> set[Member]:
-        """Return the live members that have neither joined nor returned recently."""
-        peers = self._state.peers
-        since = self._state.now.monotonic - to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
-        return {member for member in peers.live if member.alive_since < since and member.status in _MEMBER_STATUSES}
+        """Return the live members, except those that may just have come over from the other side of a partition."""
+        now, seconds = self._state.now, to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
+        members = [member for member in self._state.peers.live if member.status in MEMBER_STATUSES]
+        # A member that has just started, as in a deployment, counts for both sides and thus for neither.
+        started_members = {member for member in members if member.generation > now.wall - seconds}
+        return started_members | {member for member in members if member.alive_since < now.monotonic - seconds}
 
     # -- min_members -------------------------------------------------------------------------------------------------
 
@@ -89,4 +92,4 @@ class Contact:
         since = state.now.monotonic - self._silence_seconds
         recent_suspects = (member for member in state.peers.investigations if member.running_at > since)
         members = {state.table.local, *state.peers.live, *recent_suspects}
-        return sum(member.status in _MEMBER_STATUSES for member in members)
+        return sum(member.status in MEMBER_STATUSES for member in members)

@@ -288,7 +288,12 @@ class Leadership:
         if self._local.stopped or local.status != Status.NORMAL:
             return ""
         if role in self._suspended_roles:
-            return "its job has timed out, but the function has not returned"
+            return "its run has ended, but the function has not returned"
+        # The job would otherwise never run, and nothing would fail.
+        if role not in self._job_roles and any(
+            self._claims[role][peer].has_job for peer in self._list_substitutes(role)
+        ):
+            return "another candidate has a job for the role, and this member has none"
         if self._lifecycle.phase is not Phase.MEMBER:
             return "the other members cannot reach this one"
         # A job that blocks the event loop would otherwise cost its member the role, and be cancelled again and again.
@@ -375,6 +380,7 @@ class Leadership:
         return [Count("gossiper_leadership_claims_total")]
 
     def _has_come(self, time: float) -> bool:
+        """Return True if the monotonic ``time`` has come, and otherwise schedule a step for it."""
         if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
             return True
         self.due = min(self.due, time)
@@ -384,8 +390,10 @@ class Leadership:
 
     def _list_substitutes(self, role: str) -> list[Member]:
         """Return the live peers that could lead ``role``."""
-        live_peers = self._state.peers.live
-        return [member for member in self._claims.get(role, {}) if member in live_peers and self._is_serving(member)]
+        live_peers, claims = self._state.peers.live, self._claims.get(role, {})
+        members = [member for member in claims if member in live_peers and self._is_serving(member)]
+        members_with_job = [member for member in members if claims[member].has_job]
+        return members_with_job if members_with_job or role in self._job_roles else members
 
     def _find_rank(self, role: str, candidacy: _Candidacy) -> int:
         """Return the number of eligible peers that claim ``role`` before this node."""
@@ -413,9 +421,9 @@ class Leadership:
     def _publish_claims(self) -> None:
         local, claims = self._state.table.local, {}
         for role, candidacy in self._candidacies.items():
-            # The key "role" already shows the other candidacies.
-            if role not in self._suspended_roles and (candidacy.claim != Claim() or role in self._job_roles):
-                claims[role] = candidacy.claim
+            claim = candidacy.claim._replace(has_job=int(role in self._job_roles))
+            if claim != Claim() and role not in self._suspended_roles:  # The key "role" shows a plain candidacy.
+                claims[role] = claim
         value = format_rows(claims)
         if value != local.get(ApplicationState.LEADERSHIP) and not (self._local.stopped or local.is_stopped):
             self._local.publish_managed({ApplicationState.LEADERSHIP: value})

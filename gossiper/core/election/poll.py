@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from gossiper.core.application_states import Status
 from gossiper.core.dissemination.rumours import ABSENT_REASONS
 from gossiper.core.effects import Effect, ReplyReceived, Send, SendFailed
+from gossiper.core.election.contact import MEMBER_STATUSES
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, ViewReply, ViewRequest
 from gossiper.core.state import ClusterState
@@ -107,7 +107,7 @@ class Polls:
         peers, since = self._state.peers, self._state.now.monotonic - self._grace_seconds
         silent_members = [member for member in peers.absent if member.was_alive and member.down_at > since]
         members = dict.fromkeys((*peers.live, *peers.investigations, *silent_members))
-        return [member for member in members if member.status in (Status.NORMAL, Status.LEAVING)]
+        return [member for member in members if member.status in MEMBER_STATUSES]
 
     def _is_voter(self, member: Member, poll: _Poll, *, is_local: bool) -> bool:
         answer = poll.answers.get(member, _Answer.NONE)

@@ -57,7 +57,7 @@ class RunRecord(NamedTuple):
     """The start of the next period, or 0 if the job has no schedule."""
     started_ms: int
     owed_ms: int
-    """The start of the first period since the last success."""
+    """The time since which a success is owed. It is the start of a period, or of the job's first attempt."""
     crash_count: int
     """The number of consecutive attempts that were lost soon after their start."""
 
@@ -133,32 +133,29 @@ class RunRecords:
 
     def merge(self, *sources: Mapping[str, RunRecord]) -> None:
         """Keep those of the records in ``sources`` that are higher than the known ones."""
-        self._replace(merge_records((self.highest, *sources), self._state.now.wall_ms))
-
-    def _replace(self, highest: dict[str, RunRecord]) -> None:
+        highest = merge_records((self.highest, *sources), self._state.now.wall_ms)
         changed_at = dict.fromkeys(highest, self._state.now.monotonic)
         for role, record in highest.items():
             if record == self.highest.get(role):
                 changed_at[role] = self.changed_at[role]
         self.highest, self.changed_at = highest, changed_at
 
-    def start_round(self, current_roles: Collection[str]) -> None:
-        """Apply changes of the clock, and drop the old records of roles that are not among ``current_roles``."""
-        table, now_ms = self._state.table, self._state.now.wall_ms
+    def start_round(self) -> None:
+        """Forget what former members have published, and apply any change of the clock."""
+        table = self._state.table
         self._published = {peer: each for peer, each in self._published.items() if table.get(peer.endpoint) is peer}
-        highest = merge_records((self.highest, *self._published.values()), now_ms)
-        for role in highest.keys() - current_roles:
-            if _get_end_ms(highest[role]) < now_ms - 1000 * GONE_EXPIRE_SECONDS:
-                del highest[role]
-        self._replace(highest)
+        self.merge(*self._published.values())
 
     def build_value(self, led_roles: Collection[str]) -> str | None:
         """Return the JOB_RUNS value that this node should publish."""
         published = parse_records(self._state.table.local.get(ApplicationState.JOB_RUNS))
         roles = [role for role in self.highest if role in led_roles]
+        oldest_ms = self._state.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
         for role, record in self.highest.items():
+            if role in led_roles or _get_end_ms(record) < oldest_ms:  # The latter belongs to a job that was removed.
+                continue
             # Two members that publish the same record must not both withdraw it.
-            if role not in led_roles and (record == published.get(role) or not self._is_published(role, record)):
+            if record == published.get(role) or not self._is_published(role, record):
                 roles.append(role)
         return format_rows({role: self.highest[role] for role in roles[:ROLES_PER_MEMBER_MAX]})
 

@@ -97,7 +97,7 @@ def test_blocked_handler_delays_neither_asyncio_errors_nor_the_stop(member: Goss
 
 
 def test_blocked_handler_delays_neither_a_failing_job_nor_its_stop() -> None:
-    def fail_then_hang(_: int) -> None:
+    def fail_then_hang(_: object) -> None:
         runs.append(None)
         if len(runs) == 1:
             raise ValueError("the job failed")

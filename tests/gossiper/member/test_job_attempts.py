@@ -7,6 +7,7 @@ import itertools
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -56,7 +57,7 @@ async def fail(_member: AsyncGossiper) -> None:
     raise RuntimeError
 
 
-def count(members: Any, name: str) -> float:
+def count(members: tuple[AsyncGossiper, ...], name: str) -> float:
     return sum(member.metrics.value(f"gossiper_job_periods_{name}_total", role="job") for member in members)
 
 
@@ -167,7 +168,8 @@ async def test_coroutine_is_cancelled_at_its_timeout(cluster: Members) -> None:
     (report,) = cluster.nodes[0].jobs()
     assert (report.outcome, job.runs[0].is_active) == ("timed_out", False)
     await asyncio.sleep(100)
-    assert (job.gaps, job.finished_count) == (pytest.approx([15], abs=0.1), 1)
+    assert job.gaps == pytest.approx([15], abs=0.1)
+    assert job.finished_count == 1
 
 
 @cluster_of(1)
@@ -249,6 +251,51 @@ async def test_changed_schedule_is_not_reported_as_overdue(cluster: Members) -> 
     assert (job.runs, member.jobs()[0].overdue_seconds) == ([], 0)
 
 
+@cluster_of(1)
+async def test_changed_cron_expression_waits_for_its_next_match(cluster: Members) -> None:
+    (member,) = cluster.nodes
+    Job(cron="0 8 * * *").add_to(member)
+    await asyncio.sleep(200)
+    await cluster.stop(member)
+    job = Job(cron="1 8 * * *").add_to(member := await cluster.restart(member))
+    await asyncio.sleep(10)
+    assert (job.runs, member.jobs()[0].outcome) == ([], "scheduled")
+
+
+@cluster_of(1, metadata={"role": "job"})
+async def test_candidate_without_a_job_gives_way_to_one_that_has_it(cluster: Members) -> None:
+    await asyncio.sleep(5)
+    job = Job().add_to(await cluster.start_node())
+    await asyncio.sleep(5)
+    assert job.finished_count == 1
+
+
+@cluster_of(2)
+async def test_function_that_outlasts_its_tenure_does_not_block_the_role(cluster: Members) -> None:
+    async def outlast(member: AsyncGossiper) -> None:
+        if len(job.runs) == 1:
+            member.report_higher_token("job", job.runs[0].token + 1)
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(100)
+            await asyncio.sleep(100)
+
+    job = Job(outlast).add_to(*cluster.nodes)
+    await asyncio.sleep(30)
+    assert (len(set(job.members)), job.finished_count) == (2, 1)
+
+
+@cluster_of(1)
+async def test_loop_that_fails_after_a_long_time_is_not_taken_for_lost(cluster: Members) -> None:
+    async def fail_later(member: AsyncGossiper) -> None:
+        await asyncio.sleep(100 if len(job.runs) == 2 else 0 if len(job.runs) < 5 else 1000)
+        await fail(member)
+
+    (member,), job = cluster.nodes, Job(fail_later)
+    member.run_while_leader("job", partial(job.run, member))
+    await asyncio.sleep(150)
+    assert job.gaps == pytest.approx([1, 102, 1, 2], abs=0.1)
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 
@@ -288,6 +335,20 @@ def test_guard_passes_the_role_on_and_ends_with_its_job(eventually: Callable[...
         is_released.set()
         callers[1].stop()
         eventually(lambda: len(callers) >= 3 and callers[-1] is callers[0])
+
+
+@pytest.mark.slow
+def test_guard_ends_with_its_thread(eventually: Callable[..., None]) -> None:
+    def work() -> None:
+        member.report_progress(within_seconds=0.1)
+        is_released.wait(60)
+
+    is_released = threading.Event()
+    with Gossiper(GossipConfig.local()) as member:
+        threading.Thread(target=work).start()
+        eventually(member.not_ready_reason)
+        is_released.set()
+        eventually(lambda: not member.not_ready_reason())
 
 
 @pytest.mark.slow

@@ -157,6 +157,19 @@ async def test_larger_side_keeps_its_leader(cluster: Members, minority_size: int
     assert list_named(cluster) == {(leader.endpoint, token)}
 
 
+@cluster_of(3, metadata=WORKERS)
+async def test_follower_that_has_just_restarted_counts_for_the_leader(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    isolated, restarted = (node for node in cluster.nodes if node is not leader)
+    cluster.split([isolated], [leader, restarted])
+    await asyncio.sleep(80)
+    await cluster.stop(restarted)
+    restarted = await cluster.restart(restarted, seeds=(leader.endpoint,))
+    await asyncio.sleep(1)
+    cluster.network.heal_all()
+    await assert_majority_keeps_leader(cluster, leader, token, [leader, restarted], 20)
+
+
 @cluster_of(5, metadata=WORKERS)
 async def test_leader_on_the_smaller_side_resigns_and_does_not_return(cluster: Members) -> None:
     old, old_token = await elect(cluster)
@@ -359,9 +372,9 @@ async def test_events_name_the_current_leader_and_every_change(cluster: Members)
         "[" * 9999,
         '{"a": 1}',
         '{"a": [1]}',
-        '{"": [1, 1, 1, 1]}',
-        '{"\\ud800": [1, 1, 1, 1]}',
-        *(f'{{"a": [1, {number}, 1, 1]}}' for number in ("true", -1, 2**53)),
+        '{"": [1, 1, 1, 1, 1]}',
+        '{"\\ud800": [1, 1, 1, 1, 1]}',
+        *(f'{{"a": [1, {number}, 1, 1, 1]}}' for number in ("true", -1, 2**53)),
     ],
 )
 def test_malformed_claim_is_ignored(value: str) -> None:
@@ -370,7 +383,7 @@ def test_malformed_claim_is_ignored(value: str) -> None:
 
 def test_claims_are_limited_in_number_and_size() -> None:
     def format_claims(count: int) -> str:
-        return "{" + ",".join(f'"{number:064}": {[2**53 - 1] * 4}' for number in range(count)) + "}"
+        return "{" + ",".join(f'"{number:064}": {[2**53 - 1] * 5}' for number in range(count)) + "}"
 
     assert [len(parse_claims(format_claims(count))) for count in (17, 18)] == [17, 0]
 

@@ -585,7 +585,7 @@ async def test_invalid_repair_requests_are_rejected() -> None:
 async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, kind: FaultKind) -> None:
     stores = make_stores(3)
     diverge(stores, 23, 200)
-    config = RepairConfig(rpc_timeout_seconds=0.05)
+    config = RepairConfig(rpc_timeout_seconds=0.5)  # A healthy replica must meet it even on a busy machine.
     async with memory_cluster(*stores, config=config) as cluster:
         lost_endpoint = cluster.ring.endpoints[2]
         is_lost = False
