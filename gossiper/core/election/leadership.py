@@ -112,7 +112,7 @@ class Leadership:
     @property
     def has_undelivered_resignation(self) -> bool:
         """Whether this node has resigned because no peer replies. No exchange can deliver that, but a push may."""
-        if not self.contact.is_cut_off:
+        if self._state.peers.live and not self.contact.is_cut_off:
             return False
         return any(not each.claim.token and each.claimed_at > NEVER for each in self._candidacies.values())
 

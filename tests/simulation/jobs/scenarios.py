@@ -19,6 +19,8 @@ from tests.simulation.world import World
 GRACE_SECONDS: Final = 60.0
 #: The time within which a silent member is marked down and replaced.
 _DETECTION_SECONDS_MAX: Final = 30.0
+#: The same for a member that receives no reply at all. It suspects itself first, and extends its timeouts.
+_LONE_DETECTION_SECONDS_MAX: Final = 60.0
 #: The time within which a healed cluster completes a run. It includes the longest probation and retry delay.
 _RECOVERY_SECONDS_MAX: Final = 200.0
 #: The time within which a period has had all of its attempts.
@@ -185,15 +187,12 @@ async def _wait_for_critical_moment(runs: Runs, rng: Random) -> None:
 
 async def _replace(world: World, machines: list[JobMachine]) -> None:
     """Start as many members with new addresses and empty disks, and then stop ``machines``."""
-    seeds = tuple(machine.endpoint for machine in _list_machines(world))
     successors = [world.add_machine() for _ in machines]
-    for successor in successors:
-        successor.settings["seeds"] = seeds
+    for machine in _list_machines(world):
+        machine.settings["seeds"] = tuple(other.endpoint for other in _list_machines(world))
     await asyncio.gather(*map(world.revive, successors))
     await asyncio.gather(*(machine.stop() for machine in machines))
     world.retired.update(machines)
-    for machine in _list_machines(world):
-        machine.settings["seeds"] = tuple(other.endpoint for other in _list_machines(world))
 
 
 async def _reload(world: World, _rng: Random) -> None:
@@ -280,7 +279,7 @@ async def _lose_leader(world: World, runs: Runs, rng: Random) -> None:
         async with _hold_outage(world, kind, [leader]):
             if rng.random() < 0.6:
                 # A leader that can still send is not marked down, and must first notice its outage by itself.
-                seconds = _DETECTION_SECONDS_MAX * (2 if kind == "deafen" else 1)
+                seconds = _LONE_DETECTION_SECONDS_MAX if kind == "deafen" else _DETECTION_SECONDS_MAX
                 await _wait_until(lambda: runs.history[-1].token != token, seconds, "no_successor")
             await asyncio.sleep(rng.uniform(0.0, 8.0))
         await _wait_for_recovery(world, runs)
@@ -294,15 +293,15 @@ async def _lose_leader(world: World, runs: Runs, rng: Random) -> None:
 
 async def _lose_most_hosts(world: World, runs: Runs, rng: Random) -> None:
     machines, since = _list_machines(world), _get_time()
-    victims = rng.sample(machines, len(machines) // 2 + 1)
+    token, victims = (await _wait_for_leader(world)).token, rng.sample(machines, len(machines) // 2 + 1)
     _announce(world, "lose hosts", victims)
     for victim in victims:
         await victim.crash(lose_writes=True)
     world.retired.update(victims)
     await asyncio.sleep(GRACE_SECONDS - 1.0)
-    if late := runs.list_successes(since + _DETECTION_SECONDS_MAX):
-        raise Violation("minority_ran", f"{late[0]} started before the end of the grace period")
-    await _wait_until(lambda: runs.list_successes(since + GRACE_SECONDS - 1.0), _DETECTION_SECONDS_MAX, "no_successor")
+    if (last := runs.history[-1]).token != token or last.started_at > since + _DETECTION_SECONDS_MAX:
+        raise Violation("minority_ran", f"{last} started before the end of the grace period")
+    await _wait_until(lambda: runs.history[-1] is not last, _LONE_DETECTION_SECONDS_MAX, "no_successor")
     world.measure("seconds until survivors run", runs.history[-1].started_at - since)
 
 
