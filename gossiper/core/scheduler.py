@@ -198,7 +198,7 @@ class Scheduler:
         if not self._needs_exchange or not self._has_come(self._exchange_at):
             return ()
         self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
-        return self._state.overlay.neighbors[:FANOUT]
+        return self._state.overlay.neighbors[:FANOUT] or self._leadership.contact.returning_peers
 
     def prepare_shutdown(self) -> list[Effect]:
         """Record the runs as interrupted, and publish that while this generation still can."""

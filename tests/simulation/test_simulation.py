@@ -37,6 +37,8 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
 STORE_SEEDS = (1, 2)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
+#: One seed per family. In the others, a leader returns from a partition, or new members meet during a reload.
+JOB_SEEDS = (*range(len(FAMILIES)), 27, 367, 483, 693)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235
 #: Seeds are taken from this range until the runs have covered every kind of operation.
@@ -68,7 +70,7 @@ def test_leadership_is_fenced_available_and_recovers(seed: int) -> None:
     assert ("replaced" in counts) == (seed == LEADER_SEEDS[0])
 
 
-@pytest.mark.parametrize("seed", range(2 * len(FAMILIES)))
+@pytest.mark.parametrize("seed", JOB_SEEDS)
 def test_job_completes_each_period_once_within_its_attempts(seed: int) -> None:
     counts = assert_no_violation(Options(seed=seed, schedules=True, seconds=JOB_SECONDS))
     assert counts["runs started"]

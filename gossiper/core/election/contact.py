@@ -52,11 +52,21 @@ class Contact:
     def is_view_current(self) -> bool:
         """Whether this node would know if another member had taken over one of its roles."""
         peers, now = self._state.peers, self._state.now.monotonic
-        if not (peers.live or peers.investigations):
-            return True
+        if not (peers.live or peers.investigations or self.returning_peers):
+            # In a reload, two new members may discover each other just as they learn that the old ones have stopped.
+            return all(peers.get_unjudged_until(member) <= now for member in peers.absent)
         if self._exchanged_at < self._resumed_at + PAUSE_INTERVALS * self._interval_seconds:
             return False
         return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
+
+    @property
+    def returning_peers(self) -> tuple[str, ...]:
+        """The peer that has just replied although it is down, if any. It may know of a successor of this node."""
+        member = self._state.table.get(self._last_peer or "")
+        if member is None or member.is_alive or member.is_stopped or not member.was_alive:
+            return ()
+        since = max(member.down_at, self._state.now.monotonic - CURRENT_INTERVALS * self._interval_seconds)
+        return (member.endpoint,) if self._replied_at > since else ()
 
     def find_steady_peers(self) -> set[Member]:
         """Return the live members, except those that may just have come over from the other side of a partition."""

@@ -55,6 +55,8 @@ FIRST_CLAIM_DELAY_INTERVALS: Final = 0.5
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
 #: How long a leader waits for the answers to a poll before it resigns.
 POLL_WAIT_INTERVALS: Final = 1
+#: How long a new claim counts although its claimant is down. The claimant is readmitted in that time if it is running.
+RETURN_INTERVALS: Final = 2
 #: The keys whose changes can affect who leads.
 _RELEVANT_KEYS: Final = frozenset(
     {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.STATUS, ApplicationState.HEALTH}
@@ -105,6 +107,8 @@ class Leadership:
         self._claims: dict[str, dict[Member, Claim]] = {}
         """The claim of each peer that is a candidate, by role."""
         self._last_leaders: dict[str, Member] = {}
+        self._returning_until: dict[Member, float] = {}
+        """The time until which each member that has claimed while it was down counts as running."""
         self._has_majority = True
         self._needs_step = True
         state.peers.is_irreplaceable = self._is_irreplaceable
@@ -194,7 +198,12 @@ class Leadership:
         for role in self._claims.keys() - claims.keys():
             self._claims[role].pop(member, None)
         for role, claim in claims.items():
-            self._claims.setdefault(role, {})[member] = claim
+            old_claim = self._claims.setdefault(role, {}).get(member, Claim())
+            # A node that returns from a partition receives its successor's claim before it readmits the successor.
+            if claim.token > old_claim.token and member.was_alive and not member.is_alive:
+                seconds = to_wait_seconds(RETURN_INTERVALS, self._interval_seconds)
+                self._returning_until[member] = self._state.now.monotonic + seconds
+            self._claims[role][member] = claim
             if (candidacy := self._candidacies.get(role)) is not None:
                 candidacy.highest_ballot = max(candidacy.highest_ballot, claim.ballot)
 
@@ -205,6 +214,8 @@ class Leadership:
             if current := {member: claim for member, claim in claims.items() if table.get(member.endpoint) is member}:
                 claims_by_role[role] = current
         self._claims = claims_by_role
+        now = self._state.now.monotonic
+        self._returning_until = {member: until for member, until in self._returning_until.items() if until > now}
         self._last_leaders = {role: member for role, member in self._last_leaders.items() if role in claims_by_role}
 
     def start_round(self) -> None:
@@ -263,6 +274,8 @@ class Leadership:
         the leader, because two members that kept displacing each other would both be useless.
         """
         if member.is_alive:
+            return True
+        if not (member.is_stopped or self._has_come(self._returning_until.get(member, NEVER))):
             return True
         # The cluster does not convict a member because of one bad link.
         if member.is_convicted or not self._state.peers.is_running(member):
@@ -343,6 +356,9 @@ class Leadership:
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
         if not self._polls.tally(subject).is_won:
+            return []
+        # The replies to the poll may be the first after a partition, in which the majority has chosen a successor.
+        if not (self._has_majority or self.contact.is_view_current):
             return []
         self._has_majority = True
         return self._claim(role, candidacy, self._polls.count_side(subject))
