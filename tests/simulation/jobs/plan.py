@@ -21,7 +21,7 @@ class Family(Enum):
 
 
 #: The families of consecutive seeds. Deployments have the most variants, and cost the least.
-FAMILIES: Final = (*Family, Family.DEPLOYMENTS)
+FAMILIES: Final[tuple[Family, ...]] = (*Family, Family.DEPLOYMENTS)
 
 
 class Failure(Enum):

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Final
 
-from tests.simulation.faults import heal, inject_faults
+from tests.simulation.faults import FAULTS, heal, inject_faults
 from tests.simulation.jobs.machine import JobMachine
 from tests.simulation.jobs.oracle import RETRY_SECONDS, ROLE, Runs
 from tests.simulation.jobs.plan import DAY_SECONDS, Family
@@ -31,6 +31,9 @@ _SETTLE_SECONDS: Final = 3.0
 _DISTURBANCE_SECONDS: Final = 15.0
 #: The largest offset of a wall clock during deployments.
 _CLOCK_STEP_SECONDS_MAX: Final = 6.0
+#: How long old and new members overlap in a reload. New members that have not been introduced to each other are
+#: partitioned until they try the right seed. Only a shared disk prevents a repetition then, and it is not simulated.
+_OVERLAP_SECONDS: Final = 0.2
 _NEWCOMERS_MAX: Final = 2
 _SAMPLE_SECONDS: Final = 0.1
 
@@ -191,6 +194,8 @@ async def _replace(world: World, machines: list[JobMachine]) -> None:
     for machine in _list_machines(world):
         machine.settings["seeds"] = tuple(other.endpoint for other in _list_machines(world))
     await asyncio.gather(*map(world.revive, successors))
+    if len(successors) > 1:
+        await asyncio.sleep(_OVERLAP_SECONDS)
     await asyncio.gather(*(machine.stop() for machine in machines))
     world.retired.update(machines)
 
@@ -312,6 +317,9 @@ async def _mix_faults(world: World, runs: Runs, _rng: Random) -> None:
     """Inject faults of all kinds. The job must recover when they are healed."""
     await inject_faults(world, world.options.seconds)
     await heal(world, world.machines)
+    # A fault that was waiting for a node to start would otherwise stop that node after the recovery.
+    if faults := [task for task in asyncio.all_tasks() if task.get_name() in FAULTS]:
+        await asyncio.wait(faults, timeout=_RECOVERY_SECONDS_MAX)
     runs.is_repaired = True
     await _wait_for_recovery(world, runs)
 
