@@ -382,9 +382,9 @@ class Count:
 
 @dataclass(slots=True)
 class Warn:
-    """Log a warning. Warnings with the same ``key`` are rate-limited."""
+    """Log a warning. Warnings with the same ``key`` are rate-limited, unless that is None."""
 
-    key: str
+    key: str | None
     text: str
 
 

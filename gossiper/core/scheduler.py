@@ -315,7 +315,7 @@ class Scheduler:
             )
             effects += [
                 Count("gossiper_job_periods_skipped_total", job.role, count, "role"),
-                Warn(f"skip {job.role}", text),
+                Warn(None, text),
             ]
         return effects
 
@@ -428,7 +428,7 @@ class Scheduler:
         # The shell logs an exception, and the end of a tenure is the normal end of a job without a schedule.
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
-            effects.append(Warn(f"{outcome.name} {job.role} {min(record.attempt, len(RESTART_SECONDS))}", text))
+            effects.append(Warn(None, text))
         if outcome is not Outcome.SUCCEEDED and is_periodic and record.attempt > len(RETRY_SECONDS):
             outcome = Outcome.ABANDONED
             effects += _report_abandonment(job.role, record)
@@ -468,7 +468,7 @@ def _choose_period_after(last: RunRecord | None, now_ms: int) -> int:
 
 def _report_abandonment(role: str, record: RunRecord) -> list[Effect]:
     text = f"the job {role!r} has abandoned the period of {_format_period(record)} after {record.attempt} attempt(s)"
-    return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(f"abandon {role}", text)]
+    return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(None, text)]
 
 
 def _format_period(record: RunRecord) -> str:

@@ -324,10 +324,10 @@ class TaskJobs(_Jobs):
         has_succeeded = False
         try:
             has_succeeded = await self._call(job, execution.argument, execution)
-        except asyncio.CancelledError:
-            execution.was_cancelled = True
-            raise
         finally:
+            # A function that catches its cancellation and returns has not done its work either.
+            task = asyncio.current_task()
+            execution.was_cancelled = task is not None and task.cancelling() > 0
             self._finish(job, execution, has_succeeded=has_succeeded)
 
     async def end_leader_jobs(self) -> None:

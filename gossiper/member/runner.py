@@ -625,8 +625,11 @@ class ProtocolRunner:
         else:
             self.dispatch(GenerationPersisted(generation))
 
-    def _warn(self, key: str, text: str) -> None:
-        self._log_limiter.log(logger, logging.WARNING, key, "%s", text)
+    def _warn(self, key: str | None, text: str) -> None:
+        if key is None:
+            logger.warning("%s", text)
+        else:
+            self._log_limiter.log(logger, logging.WARNING, key, "%s", text)
 
     def _collect_gauges(self) -> list[Sample]:
         engine = self.engine

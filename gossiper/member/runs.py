@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta, timezone
 from typing import Final
 
 from gossiper.core.effects import EndRun, StartRun
@@ -74,7 +74,7 @@ class Run(Tenure):
     Attributes:
         role: The name of the role.
         token: The fencing token. Pass it to every write, so that the store can reject the writes of an earlier leader.
-        period: The start of the period for which the job runs, in the time zone of the schedule. It is the same for
+        period: The start of the period for which the job runs, with the UTC offset of the schedule. It is the same for
             all attempts, on every member.
         attempt: The number of the attempt within the period, from 1 to 3.
     """
@@ -116,6 +116,8 @@ class RunQueue(ItemQueue[Execution]):
             argument = Tenure(effect.role, effect.token)
             if self._schedule is not None:
                 period = to_datetime(effect.period_ms, self._schedule.timezone)
+                # Within one zone, Python takes both 02:30 of the night on which the clocks go back for equal.
+                period = period.astimezone(timezone(period.utcoffset() or timedelta()))
                 argument = Run(effect.role, effect.token, period, effect.attempt)
             self.current = Execution(argument)
         else:

@@ -33,11 +33,11 @@ from gossiper.core.application_states import ApplicationState, Status
 from gossiper.core.effects import Count, Effect, ReplyReceived, SendFailed, Warn
 from gossiper.core.election.contact import Contact
 from gossiper.core.election.poll import Polls
-from gossiper.core.events import EndpointReplaced, Event, Leader, LeaderChanged, StateChanged
+from gossiper.core.events import EndpointAlive, EndpointReplaced, Event, Leader, LeaderChanged, StateChanged
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.lifecycle import Lifecycle, Phase
 from gossiper.core.member import NEVER, Member
-from gossiper.core.messages import ViewRequest
+from gossiper.core.messages import Liveness, ViewRequest
 from gossiper.core.roles import ROLE_KEY, Claim, format_rows, is_valid_role, read_claims
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
@@ -53,6 +53,8 @@ FIRST_CLAIM_DELAY_INTERVALS: Final = 0.5
 #: The longest delay before a leader whose token the store rejects claims again. The delay doubles, because two leaders
 #: would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
+#: How long a vacant role is not claimed after a member has returned. Its side may have elected a leader meanwhile.
+RETURN_DELAY_INTERVALS: Final = 5
 #: How long a leader waits for the answers to a poll before it resigns.
 POLL_WAIT_INTERVALS: Final = 1
 #: How long a new claim counts although its claimant is down. The claimant is readmitted in that time if it is running.
@@ -74,6 +76,8 @@ class _Candidacy:
     """The highest token that the application has reported from its store."""
     vacant_since: float = math.inf
     """The time since which this node has been eligible and has known of no running claimant."""
+    returned_at: float = NEVER
+    """The last time at which a member that was down became alive while the role had no leader."""
     claimed_at: float = NEVER
     reclaim_at: float = math.inf
     """The time at which this node claims again, because ``stored_token`` is above its own."""
@@ -188,6 +192,9 @@ class Leadership:
                 self._read_claims(endpoint)
             if isinstance(event, EndpointReplaced):
                 self._drop_former_members()
+            if isinstance(event, EndpointAlive) and event.old.liveness is Liveness.DOWN:
+                for role in self._candidacies.keys() - self.leaders.keys():
+                    self._candidacies[role].returned_at = self._state.now.monotonic
             self._needs_step = True
 
     def _read_claims(self, endpoint: str) -> None:
@@ -319,7 +326,7 @@ class Leadership:
         return member.status == Status.NORMAL and self._state.table.get_view(member).serving
 
     def _check_majority(self) -> str | None:
-        tally = self._polls.tally(self._state.table.local)
+        tally = self._polls.tally(self._state.table.local, is_leader=True)
         self._has_majority = tally.is_won
         # The missing members may only have exited, which the first answers show.
         started_at = self._state.now.monotonic - tally.age_seconds
@@ -352,10 +359,11 @@ class Leadership:
         intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role, candidacy)
         if not candidacy.highest_ballot:
             intervals += FIRST_CLAIM_DELAY_INTERVALS
-        if not self._has_come(candidacy.vacant_since + intervals * self._interval_seconds):
+        settled_at = candidacy.returned_at + to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
+        if not self._has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
-        if not self._polls.tally(subject).is_won:
+        if not self._polls.tally(subject, is_leader=False).is_won:
             return []
         # The replies to the poll may be the first after a partition, in which the majority has chosen a successor.
         if not (self._has_majority or self.contact.is_view_current):

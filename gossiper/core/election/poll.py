@@ -6,7 +6,7 @@ which of them have merely exited, and learns of them again in any order. These i
 1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. A member that has stopped,
    or whose host refuses connections, is no voter. Neither is one that has not replied for that long.
 2. A poll about a silent leader is won if at least half of the voters reply that it is not alive.
-3. A poll about this node is won if at least half of the voters are alive or reply.
+3. A poll about this node is won if at least half of the voters are alive. For a leader, a reply is enough.
 
 Sources: Raft's pre-vote (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6), and the keep-majority
 strategy of Akka's split brain resolver.
@@ -82,7 +82,7 @@ class Polls:
         self._in_flight: dict[tuple[str, str], tuple[_Poll, Member]] = {}
         """The poll and the voter of each request, by the endpoints of the subject and the voter."""
 
-    def tally(self, subject: Member) -> Tally:
+    def tally(self, subject: Member, *, is_leader: bool) -> Tally:
         """Return the state of the poll about a silent leader or about this node, and keep that poll running."""
         now, is_local = self._state.now.monotonic, subject is self._state.table.local
         members = self._list_recent_members()
@@ -93,7 +93,7 @@ class Polls:
         self._needed_subjects.add(subject.endpoint)
         poll = self._polls.setdefault(subject.endpoint, _Poll(now))
         voters = [member for member in members if self._is_voter(member, poll, is_local=is_local)]
-        supporter_count = sum(_is_supporter(member, poll, is_local=is_local) for member in voters)
+        supporter_count = sum(_is_supporter(member, poll, is_local=is_local, is_leader=is_leader) for member in voters)
         return Tally(1 + supporter_count, 1 + len(voters), now - poll.started_at)
 
     def count_side(self, subject: Member) -> int:
@@ -152,11 +152,11 @@ class Polls:
         return effects
 
 
-def _is_supporter(member: Member, poll: _Poll, *, is_local: bool) -> bool:
+def _is_supporter(member: Member, poll: _Poll, *, is_local: bool, is_leader: bool) -> bool:
     answer = poll.answers.get(member, _Answer.NONE)
     if is_local:
         # A member on probation replies although it is down. It must not cost the leader its majority.
-        return member.is_alive or answer is not _Answer.NONE
+        return member.is_alive or (is_leader and answer is not _Answer.NONE)
     return answer is _Answer.SUBJECT_IS_DOWN
 
 

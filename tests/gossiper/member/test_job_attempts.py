@@ -19,6 +19,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, Run, Tenure
 from gossiper.member.jobs import build_schedule
+from gossiper.testing import VirtualClock
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
 DAY = 86_400
@@ -294,6 +295,35 @@ async def test_loop_that_fails_after_a_long_time_is_not_taken_for_lost(cluster: 
     member.run_while_leader("job", partial(job.run, member))
     await asyncio.sleep(150)
     assert job.gaps == pytest.approx([1, 102, 1, 2], abs=0.1)
+
+
+@cluster_of(1)
+async def test_coroutine_that_swallows_its_cancellation_has_not_succeeded(cluster: Members) -> None:
+    async def swallow(_member: AsyncGossiper) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(100)
+
+    job = Job(swallow, interval_seconds=DAY, timeout_seconds=1).add_to(*cluster.nodes)
+    await asyncio.sleep(100)
+    assert (len(job.runs), cluster.nodes[0].jobs()[0].outcome) == (3, "abandoned")
+
+
+@cluster_of(1)
+async def test_every_abandoned_period_is_logged(cluster: Members, caplog: pytest.LogCaptureFixture) -> None:
+    Job(fail, interval_seconds=5).add_to(*cluster.nodes)
+    await asyncio.sleep(30)
+    assert caplog.text.count("abandoned") == count(cluster.nodes, "abandoned") > 3
+
+
+@cluster_of(0)
+async def test_periods_differ_when_the_clocks_go_back(cluster: Members) -> None:
+    clock = VirtualClock()
+    clock.offset_seconds = datetime(2027, 10, 31, 0, 30, tzinfo=UTC).timestamp() - clock.now().wall
+    job = Job(cron="30 * * * *", timezone="Europe/Paris").add_to(await cluster.start_node(clock=clock.now))
+    await asyncio.sleep(5)
+    clock.offset_seconds += 3600
+    await asyncio.sleep(5)
+    assert [f"{period:%H:%M}" for period in {run.period for run in job.runs}] == ["02:30", "02:30"]
 
 
 # -- real threads and files --------------------------------------------------------------------------------------------

@@ -170,6 +170,19 @@ async def test_follower_that_has_just_restarted_counts_for_the_leader(cluster: M
     await assert_majority_keeps_leader(cluster, leader, token, [leader, restarted], 20)
 
 
+@pytest.mark.parametrize("seconds", [7, 8, 9, 10, 12, 16, 25, 80])
+@cluster_of(3, metadata=WORKERS, min_members=2)
+async def test_former_leader_does_not_claim_while_the_partition_heals(cluster: Members, seconds: int) -> None:
+    old, _ = await elect(cluster)
+    await asyncio.sleep(15)
+    majority = [node for node in cluster.nodes if node is not old]
+    cluster.split([old], majority)
+    await asyncio.sleep(seconds)
+    (claim,) = (claim for claim in list_claims(cluster) if claim.endpoint != old.endpoint)
+    cluster.network.heal_all()
+    await assert_majority_keeps_leader(cluster, cluster.node(claim.endpoint), claim.token, majority, 20)
+
+
 @cluster_of(5, metadata=WORKERS)
 async def test_leader_on_the_smaller_side_resigns_and_does_not_return(cluster: Members) -> None:
     old, old_token = await elect(cluster)
