@@ -37,8 +37,8 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
 STORE_SEEDS = (1, 2)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
-#: One seed per family. In the others, a leader returns from a partition after it was replaced.
-JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693)
+#: One seed per family. In the others, a leader meets another one after a partition.
+JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235
 #: Seeds are taken from this range until the runs have covered every kind of operation.

@@ -72,8 +72,10 @@ class Contact:
         """Return the live members, except those that may just have come over from the other side of a partition."""
         now, seconds = self._state.now, to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
         members = [member for member in self._state.peers.live if member.status in MEMBER_STATUSES]
-        # A member that has just started, as in a deployment, counts for both sides and thus for neither.
-        started_members = {member for member in members if member.generation > now.wall - seconds}
+        # A member that has just started, as in a deployment, counts for both sides and thus for neither. Its age is
+        # taken at its admission, because it would otherwise be too old for this rule before it is steady.
+        since = now.wall - now.monotonic - seconds
+        started_members = {member for member in members if member.generation > since + member.alive_since}
         return started_members | {member for member in members if member.alive_since < now.monotonic - seconds}
 
     # -- min_members -------------------------------------------------------------------------------------------------
