@@ -45,7 +45,11 @@ TARGETS: Final = {
     "watches": ("gossiper/core/detection/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
-    "leadership": ("gossiper/core/leadership.py", "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py"),
+    "leadership": (
+        "gossiper/core/election/leadership.py",
+        "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py",
+    ),
+    "scheduler": ("gossiper/core/scheduler.py", "gossiper/member/test_job_attempts.py gossiper/member/test_jobs.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
     "tombstones": (

@@ -57,8 +57,6 @@ RECLAIM_DELAY_INTERVALS_MAX: Final = 64
 RETURN_DELAY_INTERVALS: Final = 5
 #: How long a leader waits for the answers to a poll before it resigns.
 POLL_WAIT_INTERVALS: Final = 1
-#: How long a new claim counts although its claimant is down. The claimant is readmitted in that time if it is running.
-RETURN_INTERVALS: Final = 2
 #: The keys whose changes can affect who leads.
 _RELEVANT_KEYS: Final = frozenset(
     {ROLE_KEY, ApplicationState.LEADERSHIP, ApplicationState.STATUS, ApplicationState.HEALTH}
@@ -111,8 +109,6 @@ class Leadership:
         self._claims: dict[str, dict[Member, Claim]] = {}
         """The claim of each peer that is a candidate, by role."""
         self._last_leaders: dict[str, Member] = {}
-        self._returning_until: dict[Member, float] = {}
-        """The time until which each member that has claimed while it was down counts as running."""
         self._has_majority = True
         self._needs_step = True
         state.peers.is_irreplaceable = self._is_irreplaceable
@@ -161,7 +157,8 @@ class Leadership:
 
     def pass_on(self, role: str) -> bool:
         """Resign from ``role`` and go to the end of the line. Return False if no other candidate could take over."""
-        if not ((token := self.get_token(role)) and self._list_substitutes(role)):
+        token = self.get_token(role)
+        if not (token and any(self._claims[role][member].has_job for member in self._list_substitutes(role))):
             return False
         self._candidacies[role].claim, self._candidacies[role].reclaim_at = Claim(passed_token=token), math.inf
         self._wake()
@@ -205,12 +202,7 @@ class Leadership:
         for role in self._claims.keys() - claims.keys():
             self._claims[role].pop(member, None)
         for role, claim in claims.items():
-            old_claim = self._claims.setdefault(role, {}).get(member, Claim())
-            # A node that returns from a partition receives its successor's claim before it readmits the successor.
-            if claim.token > old_claim.token and member.was_alive and not member.is_alive:
-                seconds = to_wait_seconds(RETURN_INTERVALS, self._interval_seconds)
-                self._returning_until[member] = self._state.now.monotonic + seconds
-            self._claims[role][member] = claim
+            self._claims.setdefault(role, {})[member] = claim
             if (candidacy := self._candidacies.get(role)) is not None:
                 candidacy.highest_ballot = max(candidacy.highest_ballot, claim.ballot)
 
@@ -221,8 +213,6 @@ class Leadership:
             if current := {member: claim for member, claim in claims.items() if table.get(member.endpoint) is member}:
                 claims_by_role[role] = current
         self._claims = claims_by_role
-        now = self._state.now.monotonic
-        self._returning_until = {member: until for member, until in self._returning_until.items() if until > now}
         self._last_leaders = {role: member for role, member in self._last_leaders.items() if role in claims_by_role}
 
     def start_round(self) -> None:
@@ -242,6 +232,7 @@ class Leadership:
         effects: list[Effect] = []
         for role, candidacy in self._candidacies.items():
             effects += self._decide(role, candidacy, running_claims.get(role, {}))
+            effects += self._report_idle_leaders(role, running_claims.get(role, {}))
         effects += self._polls.send()
         self.due = min(self.due, self._polls.due)
         self._publish_claims()
@@ -282,8 +273,6 @@ class Leadership:
         """
         if member.is_alive:
             return True
-        if not (member.is_stopped or self._has_come(self._returning_until.get(member, NEVER))):
-            return True
         # The cluster does not convict a member because of one bad link.
         if member.is_convicted or not self._state.peers.is_running(member):
             return False
@@ -302,6 +291,15 @@ class Leadership:
             return [Warn(f"resign {role}", f"resigning from {role!r}: {obstacle}")] if is_leader and obstacle else []
         return self._renew_token(role, candidacy) if is_leader else self._fill_vacancy(role, candidacy)
 
+    def _report_idle_leaders(self, role: str, rivals: Mapping[Member, Claim]) -> list[Effect]:
+        """Warn if the local job never runs. The leader may do the work in its own way, so it is not displaced."""
+        endpoints = [member.endpoint for member, claim in rivals.items() if not claim.has_job]
+        if role not in self._job_roles or not endpoints:
+            return []
+        return [
+            Warn(f"idle {role}", f"the job {role!r} does not run, because its leader {endpoints[0]} has no such job")
+        ]
+
     def _find_obstacle(self, role: str, candidacy: _Candidacy) -> str | None:
         """Return None if this node is eligible. Otherwise return the reason, which is empty if it needs no warning."""
         local = self._state.table.local
@@ -309,11 +307,6 @@ class Leadership:
             return ""
         if role in self._suspended_roles:
             return "its run has ended, but the function has not returned"
-        # The job would otherwise never run, and nothing would fail.
-        if role not in self._job_roles and any(
-            self._claims[role][peer].has_job for peer in self._list_substitutes(role)
-        ):
-            return "another candidate has a job for the role, and this member has none"
         if self._lifecycle.phase is not Phase.MEMBER:
             return "the other members cannot reach this one"
         # A job that blocks the event loop would otherwise cost its member the role, and be cancelled again and again.
@@ -356,7 +349,7 @@ class Leadership:
 
     def _fill_vacancy(self, role: str, candidacy: _Candidacy) -> list[Effect]:
         candidacy.vacant_since = min(candidacy.vacant_since, self._state.now.monotonic)
-        intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role, candidacy)
+        intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role)
         if not candidacy.highest_ballot:
             intervals += FIRST_CLAIM_DELAY_INTERVALS
         settled_at = candidacy.returned_at + to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
@@ -364,9 +357,6 @@ class Leadership:
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
         if not self._polls.tally(subject, is_leader=False).is_won:
-            return []
-        # The replies to the poll may be the first after a partition, in which the majority has chosen a successor.
-        if not (self._has_majority or self.contact.is_view_current):
             return []
         self._has_majority = True
         return self._claim(role, candidacy, self._polls.count_side(subject))
@@ -414,18 +404,16 @@ class Leadership:
 
     def _list_substitutes(self, role: str) -> list[Member]:
         """Return the live peers that could lead ``role``."""
-        live_peers, claims = self._state.peers.live, self._claims.get(role, {})
-        members = [member for member in claims if member in live_peers and self._is_serving(member)]
-        members_with_job = [member for member in members if claims[member].has_job]
-        return members_with_job if members_with_job or role in self._job_roles else members
+        live_peers = self._state.peers.live
+        return [member for member in self._claims.get(role, {}) if member in live_peers and self._is_serving(member)]
 
-    def _find_rank(self, role: str, candidacy: _Candidacy) -> int:
+    def _find_rank(self, role: str) -> int:
         """Return the number of eligible peers that claim ``role`` before this node."""
 
-        def get_position(endpoint: str, claim: Claim) -> tuple[int, int]:
-            return claim.passed_token, -xxh3_64_intdigest(f"{role} {endpoint}".encode())
+        def get_position(endpoint: str, claim: Claim) -> tuple[int, int, int]:
+            return -claim.has_job, claim.passed_token, -xxh3_64_intdigest(f"{role} {endpoint}".encode())
 
-        position = get_position(self._state.endpoint, candidacy.claim)
+        position = get_position(self._state.endpoint, self._build_claim(role))
         return sum(
             get_position(member.endpoint, self._claims[role][member]) < position
             for member in self._list_substitutes(role)
@@ -442,10 +430,13 @@ class Leadership:
 
     # -- output ------------------------------------------------------------------------------------------------------
 
+    def _build_claim(self, role: str) -> Claim:
+        return self._candidacies[role].claim._replace(has_job=int(role in self._job_roles))
+
     def _publish_claims(self) -> None:
         local, claims = self._state.table.local, {}
-        for role, candidacy in self._candidacies.items():
-            claim = candidacy.claim._replace(has_job=int(role in self._job_roles))
+        for role in self._candidacies:
+            claim = self._build_claim(role)
             if claim != Claim() and role not in self._suspended_roles:  # The key "role" shows a plain candidacy.
                 claims[role] = claim
         value = format_rows(claims)

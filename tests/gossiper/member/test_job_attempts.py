@@ -263,11 +263,18 @@ async def test_changed_cron_expression_waits_for_its_next_match(cluster: Members
     assert (job.runs, member.jobs()[0].outcome) == ([], "scheduled")
 
 
-@cluster_of(1, metadata={"role": "job"})
-async def test_candidate_without_a_job_gives_way_to_one_that_has_it(cluster: Members) -> None:
+@cluster_of(5, metadata={"role": "job"})
+async def test_leader_without_the_job_is_reported_and_is_succeeded_by_a_member_that_has_it(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
     await asyncio.sleep(5)
     job = Job().add_to(await cluster.start_node())
     await asyncio.sleep(5)
+    leader = cluster.nodes[0].leader("job")
+    assert leader is not None
+    assert (job.runs, "no such job" in caplog.text) == ([], True)
+    await cluster.stop(cluster.node(leader.endpoint))
+    await asyncio.sleep(1)
     assert job.finished_count == 1
 
 

@@ -102,9 +102,7 @@ async def test_candidate_that_never_claims_delays_the_others_by_two_intervals(cl
     leader, _ = await elect(cluster)
     successor = min(
         (node for node in cluster.nodes if node is not leader),
-        key=lambda node: node._runner.engine.leadership._find_rank(
-            ROLE, node._runner.engine.leadership._candidacies[ROLE]
-        ),
+        key=lambda node: node._runner.engine.leadership._find_rank(ROLE),
     )
     successor._runner.engine.leadership.contact._min_members = 99
     await cluster.stop(leader)
