@@ -6,7 +6,7 @@ the same members compute the same owners without coordination. The source is Tha
 mappings to increase hit rates" (1998).
 
 Ownership is for routing and caches. Two nodes whose views differ name different owners, so work that must not be done
-twice belongs on a leader (see ``gossiper.core.leadership``).
+twice belongs on a leader (see ``gossiper.core.election``).
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ class Claim(NamedTuple):
     """The precedence among claims. It starts at the token, and rises when the leader overrules a smaller side."""
     token: int = 0
     side_size: int = 0
-    """The number of members that the leader reached when it chose the ballot, including itself."""
+    """The number of members on the leader's side, including itself. It falls immediately, and grows with a delay."""
     passed_token: int = 0
     """The token of the last tenure that this member gave up because its job failed. It puts the member last in line."""
     has_job: int = 0

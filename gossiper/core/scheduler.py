@@ -281,7 +281,7 @@ class Scheduler:
         """Return the record of the attempt that follows ``last``, or None if the job has nothing to do."""
         now_ms, token = self._state.now.wall_ms, self._leadership.get_token(job.role)
         (period_ms, next_ms), crash_count = job.period, 0 if last is None else last.crash_count
-        first = RunRecord(period_ms, 1, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
+        first = RunRecord(period_ms, 1, 0, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
         if job.schedule is None:
             return None if job.finished_token == token else _continue_after(last, first)
         # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
@@ -366,10 +366,13 @@ class Scheduler:
         return [StartRun(job.role, record.token, record.period_ms, record.attempt)]
 
     def _supervise(self, job: _Job, run: _Run) -> list[Effect]:
+        # A leader on the other side of a partition may have written a higher record, but this run goes on.
         last = self.records.highest.get(job.role)
-        if job.schedule is None and last != run.record:
-            # A leader on the other side of a partition has written a later record, but this run is the one that lasts.
-            run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
+        if last != run.record:
+            if job.schedule is None:
+                run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
+            elif last is not None and last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
+                run.record = run.record._replace(attempt=last.attempt, revision=min(last.revision + 1, TOKEN_MAX))
             self.records.merge({job.role: run.record})
         return self._end(job, run, Outcome.TIMED_OUT) if self._has_come(run.deadline) else []
 

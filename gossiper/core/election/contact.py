@@ -6,10 +6,10 @@ keeps its suspects for ever, and a node that wakes from a pause considers everyt
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from gossiper.core.application_states import Status
-from gossiper.core.member import NEVER, Member
+from gossiper.core.member import NEVER
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import to_wait_seconds
 
@@ -23,6 +23,16 @@ CURRENT_INTERVALS: Final = 2
 PAUSE_INTERVALS: Final = 5
 #: The statuses of the members that count for a side.
 MEMBER_STATUSES: Final = (Status.NORMAL, Status.LEAVING)
+
+
+class MemberCounts(NamedTuple):
+    """Numbers of members that have not stopped, including this node. Each is at most the one before it."""
+
+    known: int
+    running: int
+    alive: int
+    steady: int
+    """Those that have been alive for ``STEADY_INTERVALS``."""
 
 
 class Contact:
@@ -68,15 +78,17 @@ class Contact:
         since = max(member.down_at, self._state.now.monotonic - CURRENT_INTERVALS * self._interval_seconds)
         return (member.endpoint,) if self._replied_at > since else ()
 
-    def find_steady_peers(self) -> set[Member]:
-        """Return the live members, except those that may just have come over from the other side of a partition."""
-        now, seconds = self._state.now, to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
-        members = [member for member in self._state.peers.live if member.status in MEMBER_STATUSES]
-        # A member that has just started, as in a deployment, counts for both sides and thus for neither. Its age is
-        # taken at its admission, because it would otherwise be too old for this rule before it is steady.
-        since = now.wall - now.monotonic - seconds
-        started_members = {member for member in members if member.generation > since + member.alive_since}
-        return started_members | {member for member in members if member.alive_since < now.monotonic - seconds}
+    def count_members(self) -> MemberCounts:
+        """Return the numbers of members by what this node knows of them."""
+        peers = self._state.peers
+        since = self._state.now.monotonic - to_wait_seconds(STEADY_INTERVALS, self._interval_seconds)
+        members = [member for member in self._state.table if member.status in MEMBER_STATUSES]
+        return MemberCounts(
+            known=len(members),
+            running=sum(map(peers.is_running, members)),
+            alive=sum(member.is_alive for member in members),
+            steady=sum(member.is_alive and member.alive_since < since for member in members),
+        )
 
     # -- min_members -------------------------------------------------------------------------------------------------
 
@@ -93,11 +105,11 @@ class Contact:
 
     def describe_missing_members(self) -> str:
         """Return a message if this node is in contact with fewer than ``min_members``, or else an empty string."""
-        if self._min_members == 1 or (count := self._count_members()) >= self._min_members:
+        if self._min_members == 1 or (count := self._count_contacts()) >= self._min_members:
             return ""
         return f"in contact with {count} member(s), but min_members is {self._min_members}"
 
-    def _count_members(self) -> int:
+    def _count_contacts(self) -> int:
         if self.is_cut_off:
             return 1
         state = self._state

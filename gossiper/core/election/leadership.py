@@ -10,7 +10,7 @@ invariants hold:
 3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. It takes a role
    from a silent leader only if half of the recent members agree (see ``poll``).
 4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
-5. A claimant that meets a higher ballot withdraws, unless it has stayed in contact with more members than the other.
+5. A claimant that meets a higher ballot withdraws, unless that claim's side is less than half of the members.
    It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.
 
 This is fencing, not mutual exclusion: both sides of a long partition have a leader unless ``min_members`` prevents it.
@@ -53,7 +53,7 @@ FIRST_CLAIM_DELAY_INTERVALS: Final = 0.5
 #: The longest delay before a leader whose token the store rejects claims again. The delay doubles, because two leaders
 #: would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
-#: How long a vacant role is not claimed after a member has returned. Its side may have elected a leader meanwhile.
+#: How long the other side of a partition may take to return after the first of its members has. It may have a leader.
 RETURN_DELAY_INTERVALS: Final = 5
 #: How long a leader waits for the answers to a poll before it resigns.
 POLL_WAIT_INTERVALS: Final = 1
@@ -76,6 +76,8 @@ class _Candidacy:
     """The time since which this node has been eligible and has known of no running claimant."""
     returned_at: float = NEVER
     """The last time at which a member that was down became alive while the role had no leader."""
+    contested_since: float = math.inf
+    """The time since which this node leads although it knows of a higher ballot."""
     claimed_at: float = NEVER
     reclaim_at: float = math.inf
     """The time at which this node claims again, because ``stored_token`` is above its own."""
@@ -100,6 +102,7 @@ class Leadership:
         self._polls = Polls(state)
         self._phase = lifecycle.phase
         self._interval_seconds = local.interval_ms / 1000
+        self._return_seconds = to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
         self.leaders: dict[str, Leader] = {}
         self.due = math.inf
         self._job_roles: set[str] = set()
@@ -133,8 +136,8 @@ class Leadership:
         """Return True if this node leads ``role``, and is not about to resign or to change its token."""
         if not (self.get_token(role) and self._has_majority and self._is_serving(self._state.table.local)):
             return False
-        claim, stored_token = self._candidacies[role].claim, self._candidacies[role].stored_token
-        return claim.token > 0 and claim.token >= stored_token
+        candidacy = self._candidacies[role]
+        return candidacy.claim.token >= max(1, candidacy.stored_token) and candidacy.contested_since == math.inf
 
     # -- input -------------------------------------------------------------------------------------------------------
 
@@ -330,29 +333,37 @@ class Leadership:
 
     def _meet_rivals(self, candidacy: _Candidacy, rivals: Mapping[Member, Claim]) -> str | None:
         """Overrule the higher claims, or return the reason why this node gives way to one of them."""
-        steady_peers, side_sizes = set[Member](), []
-        for member, claim in rivals.items():
-            if (claim.ballot, member.endpoint) < (candidacy.claim.ballot, self._state.endpoint):
-                continue
-            steady_peers = steady_peers or self.contact.find_steady_peers()
-            side_size = 1 + len(steady_peers)
-            # A node that was paused has not noticed that it lost the rival's side, and still counts those members.
-            if member in steady_peers:
-                side_size -= claim.side_size
-            if side_size <= claim.side_size or candidacy.highest_ballot >= TOKEN_MAX:
-                return f"{member.endpoint} has taken the role over"
-            side_sizes.append(side_size)
-        if side_sizes:
+        # A node cannot tell which members were on its own side, because it may have been paused, and members restart.
+        # It therefore takes every member that the rival does not count for its own.
+        counts, claim = self.contact.count_members(), candidacy.claim
+        # The members that return from the other side must not count until the conflict has been settled.
+        candidacy.claim = claim._replace(side_size=min(counts.alive, max(claim.side_size, counts.steady)))
+        position = (claim.ballot, self._state.endpoint)
+        higher_rivals = [member for member in rivals if (rivals[member].ballot, member.endpoint) > position]
+        if not higher_rivals:
+            candidacy.contested_since = math.inf
+            return None
+        rival = max(higher_rivals, key=lambda member: rivals[member].side_size)
+        rival_size = rivals[rival].side_size
+        if 2 * rival_size < counts.running and candidacy.highest_ballot < TOKEN_MAX:
             candidacy.highest_ballot += 1
-            candidacy.claim = candidacy.claim._replace(ballot=candidacy.highest_ballot, side_size=min(side_sizes))
-        return None
+            side_size = max(candidacy.claim.side_size, counts.running - rival_size)
+            candidacy.claim = claim._replace(ballot=candidacy.highest_ballot, side_size=side_size)
+            candidacy.contested_since = math.inf
+            return None
+        # The rest of the rival's side may still be on its way back.
+        candidacy.contested_since = min(candidacy.contested_since, self._state.now.monotonic)
+        may_win = 2 * rival_size < min(counts.known, counts.running + rival_size - 1)
+        if may_win and not self._has_come(candidacy.contested_since + self._return_seconds):
+            return None
+        return f"{rival.endpoint} has taken the role over"
 
     def _fill_vacancy(self, role: str, candidacy: _Candidacy) -> list[Effect]:
         candidacy.vacant_since = min(candidacy.vacant_since, self._state.now.monotonic)
         intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role)
         if not candidacy.highest_ballot:
             intervals += FIRST_CLAIM_DELAY_INTERVALS
-        settled_at = candidacy.returned_at + to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
+        settled_at = candidacy.returned_at + self._return_seconds
         if not self._has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
@@ -389,7 +400,7 @@ class Leadership:
             text = f"cannot lead the role {role!r}: its next token {token} would exceed {TOKEN_MAX}"
             return [Warn(f"token {role}", text)]
         candidacy.claim = Claim(token, token, side_size, candidacy.claim.passed_token)
-        candidacy.highest_ballot = token
+        candidacy.highest_ballot, candidacy.contested_since = token, math.inf
         candidacy.claimed_at, candidacy.vacant_since, candidacy.reclaim_at = now.monotonic, math.inf, math.inf
         return [Count("gossiper_leadership_claims_total")]
 

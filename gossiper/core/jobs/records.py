@@ -50,6 +50,8 @@ class RunRecord(NamedTuple):
     period_ms: int
     """The start of the period. A job without a schedule starts a new period with each attempt."""
     attempt: int
+    revision: int
+    """The number of times that a running attempt has replaced the record of another leader in this period."""
     outcome: int
     token: int
     """The token of the leader that wrote the record."""

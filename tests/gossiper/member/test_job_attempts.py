@@ -333,6 +333,20 @@ async def test_periods_differ_when_the_clocks_go_back(cluster: Members) -> None:
     assert [f"{period:%H:%M}" for period in {run.period for run in job.runs}] == ["02:30", "02:30"]
 
 
+@cluster_of(3)
+async def test_run_is_reported_as_running_after_an_isolated_member_has_given_up(cluster: Members) -> None:
+    job = Job(lambda member: asyncio.sleep(300) if member is job.members[0] else fail(member)).add_to(*cluster.nodes)
+    await asyncio.sleep(15)
+    isolated = next(member for member in cluster.nodes if member is not job.members[0])
+    cluster.split([isolated], [member for member in cluster.nodes if member is not isolated])
+    await asyncio.sleep(160)
+    assert isolated.jobs()[0].outcome == "abandoned"
+    cluster.network.heal_all()
+    for seconds, outcome in ((20, "running"), (120, "succeeded")):
+        await asyncio.sleep(seconds)
+        assert {member.jobs()[0].outcome for member in cluster.nodes} == {outcome}
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 

@@ -155,17 +155,40 @@ async def test_larger_side_keeps_its_leader(cluster: Members, minority_size: int
     assert list_named(cluster) == {(leader.endpoint, token)}
 
 
-@cluster_of(3, metadata=WORKERS)
-async def test_follower_that_has_just_restarted_counts_for_the_leader(cluster: Members) -> None:
+@pytest.mark.parametrize("seconds", [1, 9, 12])
+@pytest.mark.parametrize("minority_size", [1, 2])
+@cluster_of(0, metadata=WORKERS)
+async def test_followers_that_have_just_restarted_count_for_the_leader(
+    cluster: Members, minority_size: int, seconds: int
+) -> None:
+    for _ in range(2 * minority_size + 1):
+        await cluster.start_node()
     leader, token = await elect(cluster)
-    isolated, restarted = (node for node in cluster.nodes if node is not leader)
-    cluster.split([isolated], [leader, restarted])
+    followers = [node for node in cluster.nodes if node is not leader]
+    minority, majority = followers[:minority_size], [leader]
+    cluster.split(minority, [leader, *followers[minority_size:]])
     await asyncio.sleep(80)
-    await cluster.stop(restarted)
-    restarted = await cluster.restart(restarted, seeds=(leader.endpoint,))
-    await asyncio.sleep(1)
+    for node in followers[minority_size:]:
+        await cluster.stop(node)
+        majority.append(await cluster.restart(node, seeds=(leader.endpoint,)))
+    await asyncio.sleep(seconds)
     cluster.network.heal_all()
-    await assert_majority_keeps_leader(cluster, leader, token, [leader, restarted], 20)
+    await assert_majority_keeps_leader(cluster, leader, token, majority, 20)
+
+
+@cluster_of(3, metadata=WORKERS)
+async def test_side_that_has_grown_since_its_election_keeps_its_leader(cluster: Members) -> None:
+    old, _ = await elect(cluster)
+    isolated, other = (node for node in cluster.nodes if node is not old)
+    endpoints = [f"10.0.1.{number}:7000" for number in range(3)]
+    cluster.partition([isolated, *endpoints], [old, other])
+    await asyncio.sleep(80)
+    side = [isolated, *[await cluster.start_node(endpoint, seeds=(isolated.endpoint,)) for endpoint in endpoints]]
+    await asyncio.sleep(15)
+    (claim,) = (claim for claim in list_claims(cluster) if claim.endpoint != old.endpoint)
+    cluster.network.heal_all()
+    await assert_majority_keeps_leader(cluster, isolated, claim.token, side, 30)
+    assert len(list_claims(cluster)) == 1
 
 
 @pytest.mark.parametrize("seconds", [7, 8, 9, 10, 12, 16, 25, 80])
