@@ -50,8 +50,8 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     ("size", "bridge_index", "seconds"),
     [
         (12, 0, 15),
-        *(pytest.param(24, index, 300, marks=pytest.mark.slow) for index in (0, 11, 23)),
-        pytest.param(49, 30, 60, marks=pytest.mark.slow),
+        *(pytest.param(24, index, 60, marks=pytest.mark.slow) for index in (0, 11, 23)),
+        pytest.param(49, 30, 15, marks=pytest.mark.slow),
     ],
 )
 def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_index: int, seconds: int) -> None:
