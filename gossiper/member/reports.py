@@ -106,6 +106,9 @@ def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
 
 
 def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now: Now) -> JobReport:
+    # Only the next leader records the loss of an attempt, and there may never be one.
+    if record.outcome == Outcome.RUNNING and report.leader is None:
+        record = record._replace(outcome=Outcome.LOST)
     started_at = to_datetime(record.started_ms) if record.attempt else None
     report = replace(
         report, outcome=Outcome(record.outcome).name.lower(), attempt=record.attempt, started_at=started_at
@@ -118,9 +121,6 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
         owed_ms = record.next_ms
     if not record.is_settled and record.outcome != Outcome.RUNNING:
         next_run_ms = min(next_run_ms, round(1000 * (changed_wall + compute_delay(record, record.period_ms))))
-    # Nobody records the loss of an attempt while the role has no leader.
-    if is_punctual and report.leader is None:
-        owed_ms = record.owed_ms
     return replace(
         report,
         period=to_datetime(record.period_ms) if record.attempt else None,

@@ -347,6 +347,15 @@ async def test_run_is_reported_as_running_after_an_isolated_member_has_given_up(
         assert {member.jobs()[0].outcome for member in cluster.nodes} == {outcome}
 
 
+@cluster_of(2)
+async def test_attempt_of_the_only_candidate_is_reported_as_lost_after_its_crash(cluster: Members) -> None:
+    member, observer = cluster.nodes
+    Job(cluster.kill).add_to(member)
+    await asyncio.sleep(30)
+    (report,) = observer.jobs()
+    assert (report.outcome, report.leader, report.overdue_seconds > 20) == ("lost", None, True)
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 
