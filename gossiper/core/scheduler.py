@@ -249,8 +249,7 @@ class Scheduler:
         # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
         if last is not None and last.outcome == Outcome.RUNNING:
             return self._record_loss(job, last) if self._has_current_view() else []
-        start_at = self.records.changed_at[job.role] + compute_delay(last, attempt.period_ms) if last else NEVER
-        if not (self._has_come(start_at) and self._has_current_view()):
+        if not (self._has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
             return []
         if attempt.outcome == Outcome.SCHEDULED:
             self.records.merge({job.role: attempt})
@@ -259,6 +258,14 @@ class Scheduler:
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
         self.due = min(self.due, job.run.deadline)
         return [*self._report_missed_periods(job, last), SaveRecords({job.role: attempt})]
+
+    def _find_start_time(self, job: _Job, last: RunRecord | None, attempt: RunRecord) -> float:
+        """Return the monotonic time before which ``attempt`` must not start."""
+        # An attempt that began during this tenure under a higher token is that of a follower that was overruled. Its
+        # fate says nothing about the job, and the delay could cost a short period. A token is a time in microseconds.
+        if last is None or attempt.token < min(last.token, 1000 * last.started_ms):
+            return NEVER
+        return self.records.changed_at[job.role] + compute_delay(last, attempt.period_ms)
 
     def _review(self, job: _Job) -> RunRecord | None:
         """Return the last record of a job, after correcting its next period if the schedule has changed."""

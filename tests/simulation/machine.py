@@ -142,8 +142,8 @@ class Machine:
             with suppress(DeliveryError):
                 await process.run(node.stop())
             self.network.kill(self.endpoint)
+            process.alive = False  # A fault whose task is cancelled here must take that for the exit.
             await process.cancel_tasks()
-            process.alive = False
             self.close_disk()
 
     async def crash(self, *, lose_writes: bool = False) -> None:
