@@ -17,7 +17,7 @@ ROLE_SYNTAX: Final = f"1 to {ROLE_BYTES_MAX} bytes of printable text"
 
 
 class Claim(NamedTuple):
-    """What a candidate publishes about one role. Only a leader has a ballot, a token and a side."""
+    """A candidate publishes this for each role. Only a leader has a ballot, a token and a side."""
 
     ballot: int = 0
     """The precedence among claims. It starts at the token, and rises when the leader overrules a smaller side."""

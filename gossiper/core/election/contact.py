@@ -1,4 +1,4 @@
-"""What this node's recent calls show about its contact with the cluster.
+"""Tracks this node's contact with the cluster, as its recent calls show it.
 
 Liveness alone is not enough. A node that cannot send still receives heartbeats, a node that receives too few votes
 keeps its suspects for ever, and a node that wakes from a pause considers everything unchanged.
