@@ -84,7 +84,7 @@ _GOSSIPER_METHODS: Final = (
     "run_while_leader jobs report_higher_token set_health broadcast wait_settled leave"
 )
 _STORE_METHODS: Final = "get get_many apply scan close"
-_INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed|transaction_id"
+_INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed"
 _CLUSTER_METHODS: Final = "start_node converged wait_until stop kill restart partition heal"
 #: The methods that a class lists first. Its other methods follow in the order of the source.
 LEADING_METHODS: Final = {
@@ -107,7 +107,7 @@ INTERNAL_MEMBERS: Final = {
     "RepairScheduler": "annotate|refresh|status|pause|resume",
     "RepairService": "keyspaces|describe|active_repairs|history|summarize|cancel|"
     "membership|transport|random|clock|throttle",
-    "RowStore": "purge|subscribe|set_commit_hook|write_metadata",
+    "RowStore": _INTERNAL_STORE_MEMBERS,
     "LmdbRowStore": _INTERNAL_STORE_MEMBERS,
     "MemoryRowStore": _INTERNAL_STORE_MEMBERS,
     "ShardedNode": "is_member_alive|roster|leave_report",

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
-from functools import cached_property
-from itertools import islice, takewhile
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing
+from itertools import dropwhile, islice, takewhile
 from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from antientropy.core import hashing
 from antientropy.core.rows import Changes, Row, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
@@ -26,6 +26,7 @@ from antientropy.limits import (
     KEY_BYTES_MAX,
     METADATA_ENTRY_BYTES_MAX,
     METADATA_NAME_BYTES_MAX,
+    ROWS_PER_READ_MAX,
     VALUE_BYTES_CEILING,
     VALUE_BYTES_MAX,
     VERSION_MAX,
@@ -35,8 +36,11 @@ from antientropy.stores.write_lock import ROWS_PER_SLICE, FairWriteLock
 
 #: The number of tombstones that a purge may examine in one transaction, as a multiple of the number that it may remove.
 _PURGE_SCAN_FACTOR: Final = 4
+#: The metadata entry that holds :attr:`RowStore.commit_count`, as a decimal number.
+_COMMIT_COUNT_KEY: Final = "commit_count"
 
 Item = TypeVar("Item")
+OptionalRow = TypeVar("OptionalRow", bound=Row | None)
 
 
 class RowHeader(NamedTuple):
@@ -92,7 +96,7 @@ class StoreTransaction(Protocol):
             token_range: The range to list.
 
         Returns:
-            The headers of the rows and tombstones, in token order.
+            The headers of the rows and tombstones, ordered by token and key.
         """
         ...
 
@@ -155,6 +159,8 @@ class RowStore(ABC):
         ['_begin_write', '_open_reader', 'read_metadata', 'row_count', 'stored_bytes', 'tombstone_count']
     """
 
+    has_blocking_reads: ClassVar[bool] = True
+    """False if :meth:`get_many` and :meth:`versions_to_exceed` wait for no writer, so an event loop may call them."""
     _rows_per_slice: ClassVar[int] = ROWS_PER_SLICE
     """The maximum number of rows that one transaction purges or drops."""
     _slices_repair_writes: ClassVar[bool] = True
@@ -169,6 +175,8 @@ class RowStore(ABC):
         self._listener: Callable[[Changes], None] | None = None
         self._rows_rejected = 0
         self._commit_hook: Callable[[], None] | None = None
+        self._commit_count: int | None = None
+        self._loaded_watermarks: EnforcedWatermarks | None = None
 
     # --- what a subclass implements ---
 
@@ -211,12 +219,122 @@ class RowStore(ABC):
         """The reason why this store has failed for good, or None. A node whose store has failed is not ready."""
         return None
 
+    # --- what a subclass may override for speed ---
+
+    def _find_rows(self, keys: Iterable[tuple[int, bytes]]) -> Generator[Row | None, None, None]:
+        """Yield the verified row or None for each pair of token and key."""
+        with closing(self.read()) as reader:
+            for token, key in keys:
+                yield next((row for row in reader.rows_at([token]) if row.key == key), None)
+
+    def _iter_rows(self, token_range: TokenRange) -> Generator[Row, None, None]:
+        """Yield the verified rows of a range, ordered by token and key."""
+        with closing(self.read()) as reader:
+            yield from reader.rows_in(token_range)
+
+    @property
+    def commit_count(self) -> int:
+        """A durable number that rises with every change of the rows, so a backup is behind after one more write."""
+        if self._commit_count is None:
+            with self._lock:
+                self._commit_count = int(self.read_metadata(_COMMIT_COUNT_KEY) or b"0")
+        return self._commit_count
+
+    def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
+        """Store the value that :attr:`commit_count` has after `transaction`."""
+        transaction.put_metadata(_COMMIT_COUNT_KEY, b"%d" % commit_count)
+
+    # --- reading ---
+
+    def get(self, key: bytes) -> Row | None:
+        """Look up the row for a key.
+
+        Args:
+            key: The row key.
+
+        Returns:
+            The row, which may be a tombstone, or None if the key is not stored.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        return self.get_many([key])[0]
+
+    def get_many(self, keys: Sequence[bytes], bytes_max: int | None = None) -> list[Row | None]:
+        """Look up several keys.
+
+        Args:
+            keys: At most ``ROWS_PER_READ_MAX`` row keys.
+            bytes_max: If given, the result ends with the row at which the keys and values reach this size, in bytes.
+
+        Returns:
+            The row or tombstone for each key in the given order, with None for a key that is not stored.
+
+        Raises:
+            StoreError: There are too many keys, or the read failed.
+        """
+        if len(keys) > ROWS_PER_READ_MAX:
+            raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
+        with closing(self._find_rows((hashing.token_of(key), key) for key in keys)) as rows:
+            return _take_bytes(rows, bytes_max)
+
+    def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
+        """Look up the version that a new write to each key must exceed in order to be stored.
+
+        Args:
+            keys: The row keys.
+
+        Returns:
+            For each key, the higher of its stored version and the write fence of its bucket.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        tokens = [hashing.token_of(key) for key in keys]
+        versions = [0 if row is None else row.version for row in self._find_rows(zip(tokens, keys, strict=True))]
+        # The fence is read last, so that it covers a tombstone that was purged during the lookups.
+        get_write_fence = self._watermarks.get_write_fence
+        return [max(version, get_write_fence(token)) for token, version in zip(tokens, versions, strict=True)]
+
+    def scan(
+        self,
+        token_range: TokenRange | None = None,
+        *,
+        after_key: bytes | None = None,
+        limit: int = ROWS_PER_READ_MAX,
+        bytes_max: int | None = None,
+    ) -> list[Row]:
+        """Read one page of rows.
+
+        Args:
+            token_range: The range to read. The default is all tokens.
+            after_key: The last key of the previous page, if any.
+            limit: The maximum number of rows to return. It is capped at ``ROWS_PER_READ_MAX``.
+            bytes_max: If given, the page ends with the row at which the keys and values reach this size, in bytes.
+
+        Returns:
+            The rows and tombstones, ordered by token and key.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        token_range = TokenRange.full() if token_range is None else token_range
+        after = (-1, b"") if after_key is None else (hashing.token_of(after_key), after_key)
+        if after[0] > token_range.last:
+            return []
+        with closing(self._iter_rows(TokenRange(max(after[0], token_range.first), token_range.last))) as rows:
+            later_rows = dropwhile(lambda row: (row.token, row.key) <= after, rows)
+            return _take_bytes(islice(later_rows, max(0, min(limit, ROWS_PER_READ_MAX))), bytes_max)
+
     # --- the rules ---
 
-    @cached_property
+    @property
     def _watermarks(self) -> EnforcedWatermarks:
-        """The watermarks in force. They are loaded on first use, which must happen under the lock."""
-        return EnforcedWatermarks(self.read_metadata)
+        """The watermarks in force. They are loaded on first use, unless the subclass has set them."""
+        if self._loaded_watermarks is None:
+            with self._lock:
+                self._loaded_watermarks = EnforcedWatermarks(self.read_metadata)
+        return self._loaded_watermarks
 
     @property
     def rows_rejected(self) -> int:
@@ -243,40 +361,40 @@ class RowStore(ABC):
         """
         incoming_rows = self._check_rows(rows)
         if from_repair and self._slices_repair_writes:
-            return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(slice_rows, None))
+            return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(repair_rows=slice_rows)[0])
         with self._fair_lock.hold():
-            return self._write_rows(incoming_rows, None if from_repair else self._watermarks)
+            if from_repair:
+                return self._write_rows(repair_rows=incoming_rows)[0]
+            return self._write_rows(incoming_rows)[0]
 
-    def apply_read_repair(self, rows: Iterable[Row]) -> bool:
-        """Store rows that were read from another replica outside a repair session, in one transaction.
+    def write(self, rows: Iterable[Row], write_backs: Iterable[Row] = ()) -> list[Row]:
+        """Store the rows that win over the stored ones in one durable transaction, and return the rejected rows.
 
-        They may predate the last repair, so they bypass the write fence. An expired tombstone is skipped, because no
-        replica has a row left for it to delete.
+        A closed bucket rejects both kinds of rows. Elsewhere, a row that loses to the stored row is not rejected.
 
         Args:
-            rows: The rows to apply.
+            rows: New writes. Those below the write fence are rejected.
+            write_backs: Rows that were read from another replica. They may predate the last repair, so they bypass the
+                write fence. A live row below the purge watermark is rejected, because it could resurrect deleted data.
+                An expired tombstone is skipped, because no replica has a row left for it to delete.
 
         Returns:
-            False if nothing was applied, because a row is in a closed bucket, or is below the purge watermark and could
-            resurrect deleted data.
+            The rejected rows, which must not be acknowledged. They are counted in :attr:`rows_rejected`.
 
         Raises:
             RowRejectedError: A row exceeds a limit. Nothing was applied.
-            StoreError: The write failed.
+            StoreError: The write failed, for example because the disk is full. The store remains usable.
         """
-        incoming_rows = self._check_rows(rows)
+        checked_rows, checked_write_backs = self._check_rows(rows), self._check_rows(write_backs)
         # No lease holds the purge back, so after a check without the lock, it could remove a row's tombstone.
         with self._fair_lock.hold():
-            is_expired, is_closed = self._watermarks.is_expired, self._watermarks.is_closed
-            needed = [
+            is_expired = self._watermarks.is_expired
+            needed_write_backs = [
                 (header, row)
-                for header, row in incoming_rows
-                if not (row.deleted and is_expired(row.token, row.version))
+                for header, row in checked_write_backs
+                if not (row.deleted and is_expired(header.token, header.version))
             ]
-            if any(is_expired(row.token, row.version) or is_closed(row.token) for _, row in needed):
-                return False
-            self._write_rows(needed, None)
-        return True
+            return self._write_rows(checked_rows, needed_write_backs)[1]
 
     def _check_rows(self, rows: Iterable[Row]) -> list[tuple[RowHeader, Row]]:
         """Validate all rows, and pair each with its header."""
@@ -286,35 +404,46 @@ class RowStore(ABC):
             checked_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
         return checked_rows
 
-    def _write_rows(self, rows: Iterable[tuple[RowHeader, Row]], watermarks: EnforcedWatermarks | None) -> int:
-        """Write the winning rows in one transaction. The caller holds the lock."""
+    def _write_rows(
+        self,
+        rows: Iterable[tuple[RowHeader, Row]] = (),
+        write_backs: Iterable[tuple[RowHeader, Row]] = (),
+        repair_rows: Iterable[tuple[RowHeader, Row]] = (),
+    ) -> tuple[int, list[Row]]:
+        """Write the winning rows in one transaction, and return their number and the rejected rows. Hold the lock."""
         added: list[RowHeader] = []
         removed: list[RowHeader] = []
-        rejected_count = 0
+        rejected: list[Row] = []
+        watermarks, next_commit_count = self._watermarks, self.commit_count + 1
         with self._begin_write() as transaction:
-            for header, row in rows:
-                token, key, version, digest = header
-                if watermarks is not None and watermarks.is_closed(token):
-                    rejected_count += 1
-                    continue
-                previous = transaction.get_header(token, key)
-                if previous is not None and (version, digest) <= (previous.version, previous.digest):
-                    continue
-                if watermarks is not None and version < watermarks.get_write_fence(token):
-                    rejected_count += 1
-                    continue
-                transaction.put(header, row, previous)
-                added.append(header)
-                if previous is not None:
-                    removed.append(previous)
-        self._rows_rejected += rejected_count
-        self._report_changes(added, removed)
-        if self._commit_hook is not None:
-            self._commit_hook()
-        return len(added)
+            for checked_rows, is_too_old in (
+                (rows, watermarks.is_fenced),
+                (write_backs, watermarks.is_expired),
+                (repair_rows, None),
+            ):
+                for header, row in checked_rows:
+                    token, key, version, digest = header
+                    if is_too_old is not None and watermarks.is_closed(token):
+                        rejected.append(row)
+                        continue
+                    previous = transaction.get_header(token, key)
+                    if previous is not None and (version, digest) <= (previous.version, previous.digest):
+                        continue
+                    if is_too_old is not None and is_too_old(token, version):
+                        rejected.append(row)
+                        continue
+                    transaction.put(header, row, previous)
+                    added.append(header)
+                    if previous is not None:
+                        removed.append(previous)
+            if added:
+                self._save_commit_count(transaction, next_commit_count)
+        self._rows_rejected += len(rejected)
+        self._report_commit(_list_changes(added, removed), next_commit_count)
+        return len(added), rejected
 
     def set_commit_hook(self, hook: Callable[[], None]) -> None:
-        """Set the function to call after each transaction of :meth:`apply`.
+        """Set the function to call after each transaction that writes or removes rows, even if it changed none.
 
         Args:
             hook: Runs in the writing thread, while the write lock is held. Its errors reach the writer.
@@ -324,17 +453,24 @@ class RowStore(ABC):
     def _remove_rows(self, select: Callable[[StoreTransaction], Iterable[RowHeader]]) -> list[RowHeader]:
         """Remove the rows that `select` yields in one transaction, report the changes, and return the headers."""
         with self._fair_lock.hold():
+            next_commit_count = self.commit_count + 1
             with self._begin_write() as transaction:
                 headers = list(select(transaction))
                 for header in headers:
                     transaction.delete(header)
-            self._report_changes([], headers)
+                if headers:
+                    self._save_commit_count(transaction, next_commit_count)
+            self._report_commit(_list_changes([], headers), next_commit_count)
         return headers
 
-    def _report_changes(self, added: list[RowHeader], removed: list[RowHeader]) -> None:
-        if self._listener is not None and (added or removed):
-            tokens, _, versions, digests = zip(*added, *removed, strict=True)
-            self._listener(Changes.from_lists(tokens, versions, digests, [1] * len(added) + [-1] * len(removed)))
+    def _report_commit(self, changes: Changes | None, next_commit_count: int) -> None:
+        """Call the listener and the commit hook after a transaction. The caller holds the lock."""
+        if changes is not None:
+            self._commit_count = next_commit_count
+            if self._listener is not None:
+                self._listener(changes)
+        if self._commit_hook is not None:
+            self._commit_hook()
 
     def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
         """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.
@@ -421,7 +557,7 @@ class RowStore(ABC):
         watermarks = self._watermarks.with_metadata(name, value)
         with self._begin_write() as transaction:
             transaction.put_metadata(name, value)
-        self._watermarks = watermarks
+        self._loaded_watermarks = watermarks
 
     def subscribe(self, listener: Callable[[Changes], None] | None) -> None:
         """Set the listener that receives all later changes, replacing any previous listener.
@@ -458,6 +594,27 @@ class RowStore(ABC):
             return reader
 
 
+def _list_changes(added: list[RowHeader], removed: list[RowHeader]) -> Changes | None:
+    if not added and not removed:
+        return None
+    tokens, _, versions, digests = zip(*added, *removed, strict=True)
+    return Changes.from_lists(tokens, versions, digests, [1] * len(added) + [-1] * len(removed))
+
+
+def _take_bytes(rows: Iterable[OptionalRow], bytes_max: int | None) -> list[OptionalRow]:
+    """Return the rows up to and including the one at which their keys and values reach `bytes_max`."""
+    if bytes_max is None:
+        return list(rows)
+    taken, taken_bytes = [], 0
+    for row in rows:
+        taken.append(row)
+        if row is not None:
+            taken_bytes += len(row.key) + len(row.value)
+            if taken_bytes >= bytes_max:
+                break
+    return taken
+
+
 def _take_older(tombstones: Iterable[RowHeader], before_version: int) -> Iterator[RowHeader]:
     return takewhile(lambda header: header.version < before_version, tombstones)
 
@@ -468,7 +625,7 @@ class RowReader(ABC):
     A subclass implements :meth:`iter_headers`, :meth:`iter_tombstones`, :meth:`load_row` and :meth:`release`. They are
     called by one thread at a time, though not always the same one, and never after :meth:`release`. The first two are
     those of :class:`StoreTransaction`, so one class can be both. A reader that is faster in batches, such as LMDB's,
-    also overrides the four methods that are built on the first three.
+    also overrides the methods that are built on the first three.
 
     Example:
         >>> from antientropy import MemoryRowStore, Row
@@ -494,7 +651,7 @@ class RowReader(ABC):
             token_range: The range to list.
 
         Returns:
-            The headers of the rows and tombstones, in token order.
+            The headers of the rows and tombstones, ordered by token and key.
         """
 
     @abstractmethod
@@ -559,6 +716,20 @@ class RowReader(ABC):
         """
         yield from self._iterate_locked(self._load_rows(TokenRange(token, token) for token in tokens))
 
+    def rows_in(self, token_range: TokenRange) -> Iterator[Row]:
+        """Read the rows in a range, and verify each against its digest.
+
+        Args:
+            token_range: The range to read.
+
+        Yields:
+            The rows, ordered by token and key.
+
+        Raises:
+            StoreCorruptError: A row does not match its digest.
+        """
+        yield from self._iterate_locked(self._load_rows([token_range]))
+
     def scrub(self, token_range: TokenRange) -> int:
         """Verify all rows in a range against their digests.
 
@@ -571,7 +742,7 @@ class RowReader(ABC):
         Raises:
             StoreCorruptError: A row does not match its digest.
         """
-        return sum(1 for _ in self._iterate_locked(self._load_rows([token_range])))
+        return sum(1 for _ in self.rows_in(token_range))
 
     def close(self) -> None:
         """Release the snapshot, after waiting for any read in another thread. Closing it again has no effect."""

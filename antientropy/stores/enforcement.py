@@ -100,6 +100,18 @@ class EnforcedWatermarks:
         """
         return get_watermark(token, self._fence_by_bucket)
 
+    def is_fenced(self, token: int, version: int) -> bool:
+        """Check whether a new write is too old to be stored.
+
+        Args:
+            token: The token of the row.
+            version: The version of the row.
+
+        Returns:
+            True if `version` is below :meth:`get_write_fence`.
+        """
+        return version < self._fence_by_bucket[token >> _BUCKET_SHIFT]
+
     def is_closed(self, token: int) -> bool:
         """Check whether the store rejects all non-repair writes at a token.
 

@@ -6,27 +6,23 @@ LMDB allows one writer and any number of readers at a time. :mod:`antientropy.st
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from itertools import islice
 from pathlib import Path
 from types import TracebackType
 from typing import Final
 
 import lmdb
 
-from antientropy.core import hashing
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreError
-from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, ROWS_PER_READ_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import RowHeader, RowStore
+from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, VALUE_BYTES_MAX
+from antientropy.stores.base import RowHeader, RowStore, StoreTransaction
 from antientropy.stores.enforcement import EnforcedWatermarks
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     ROW_HEADER,
-    TOKEN,
-    VERSION_KEY,
     Databases,
     LmdbReader,
     check_data_file,
@@ -53,8 +49,6 @@ class LmdbTransaction:
         self._rows = Table(transaction, databases.rows)
         self._tombstones = Table(transaction, databases.tombstones)
         self._metadata = Table(transaction, databases.metadata)
-        self.version_max = 0
-        """The highest version that this transaction has written."""
 
     def get_header(self, token: int, key: bytes) -> RowHeader | None:
         """Return the header of a row, or None if the key is not stored."""
@@ -79,8 +73,6 @@ class LmdbTransaction:
         self._rows.put(encode_row_key(token, key), ROW_HEADER.pack(version, digest) + row.value)
         if row.deleted:
             self._tombstones.replace(encode_index_key(header), b"")
-        if version > self.version_max:  # noqa: PLR1730 - this is faster than max(), and runs for every row
-            self.version_max = version
 
     def delete(self, header: RowHeader) -> None:
         """Remove a row and its entry in the tombstone index."""
@@ -127,6 +119,8 @@ class LmdbRowStore(RowStore):
         ...     store.get(b"user:7").value
         b'Ada'
     """
+
+    has_blocking_reads = False
 
     def __init__(
         self,
@@ -179,9 +173,8 @@ class LmdbRowStore(RowStore):
         with self._environment.begin() as transaction:
             self._row_count: int = transaction.stat(databases.rows)["entries"]
             self._tombstone_count: int = transaction.stat(databases.tombstones)["entries"]
-            self._version_max: int = TOKEN.unpack(Table(transaction, databases.meta).require(VERSION_KEY))[0]
             metadata = dict(Table(transaction, databases.metadata).walk())
-        self._watermarks = EnforcedWatermarks(lambda name: metadata.get(name.encode()))
+        self._loaded_watermarks = EnforcedWatermarks(lambda name: metadata.get(name.encode()))
 
     @staticmethod
     def salvage(path: str | Path, on_row: Callable[[Row], object]) -> int:
@@ -239,15 +232,14 @@ class LmdbRowStore(RowStore):
         self._check_open()
         databases = self._databases
         with guard_access(self._guard, "write"), self._environment.begin(write=True) as lmdb_transaction:
-            transaction = LmdbTransaction(lmdb_transaction, databases)
-            yield transaction
-            if transaction.version_max > self._version_max:
-                Table(lmdb_transaction, databases.meta).replace(VERSION_KEY, TOKEN.pack(transaction.version_max))
+            yield LmdbTransaction(lmdb_transaction, databases)
             row_count = lmdb_transaction.stat(databases.rows)["entries"]
             tombstone_count = lmdb_transaction.stat(databases.tombstones)["entries"]
             self._guard.check()  # A reader may have found damage in the meantime.
         self._row_count, self._tombstone_count = row_count, tombstone_count
-        self._version_max = max(self._version_max, transaction.version_max)
+
+    def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
+        """Do nothing, because LMDB numbers its transactions itself."""
 
     def read_metadata(self, name: str) -> bytes | None:
         """Read a metadata entry.
@@ -272,86 +264,18 @@ class LmdbRowStore(RowStore):
         self._readers.add(reader)
         return reader
 
-    def get(self, key: bytes) -> Row | None:
-        """Look up the row for a key.
-
-        Args:
-            key: The row key.
-
-        Returns:
-            The row, which may be a tombstone, or None if the key is not stored.
-
-        Raises:
-            StoreError: The read failed.
-        """
-        return self.get_many([key])[0]
-
-    def get_many(self, keys: Sequence[bytes]) -> list[Row | None]:
-        """Look up several keys at the same point in time.
-
-        Args:
-            keys: At most ``ROWS_PER_READ_MAX`` row keys.
-
-        Returns:
-            The row or tombstone for each key in the given order, with None for a key that is not stored.
-
-        Raises:
-            StoreError: There are too many keys, or the read failed.
-        """
-        if len(keys) > ROWS_PER_READ_MAX:
-            raise StoreError(f"too many keys for one read: expected at most {ROWS_PER_READ_MAX}, got {len(keys)}")
-        rows: list[Row | None] = []
+    def _find_rows(self, keys: Iterable[tuple[int, bytes]]) -> Generator[Row | None, None, None]:
         with self._read_table(self._databases.rows) as table:
-            for key in keys:
-                db_key = encode_row_key(hashing.token_of(key), key)
+            for token, key in keys:
+                db_key = encode_row_key(token, key)
                 payload = table.get(db_key) if 0 < len(key) <= KEY_BYTES_MAX else None
-                rows.append(None if payload is None else decode_row(db_key, payload))
-        return rows
+                yield None if payload is None else decode_row(db_key, payload)
 
-    def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """Look up the version that a new write to each key must exceed in order to be stored.
-
-        Args:
-            keys: The row keys.
-
-        Returns:
-            For each key, the higher of its stored version and the write fence of its bucket.
-
-        Raises:
-            StoreError: The read failed.
-        """
-        watermarks, versions = self._watermarks, []
-        with self._read_table(self._databases.rows) as table:
-            for key in keys:
-                token = hashing.token_of(key)
-                payload = table.get(encode_row_key(token, key))
-                version = 0 if payload is None else ROW_HEADER.unpack_from(payload)[0]
-                versions.append(max(version, watermarks.get_write_fence(token)))
-        return versions
-
-    def scan(
-        self, token_range: TokenRange | None = None, *, after_key: bytes | None = None, limit: int = ROWS_PER_READ_MAX
-    ) -> list[Row]:
-        """Read one page of rows.
-
-        Args:
-            token_range: The range to read. The default is all tokens.
-            after_key: The last key of the previous page, if any.
-            limit: The maximum number of rows to return. It is capped at ``ROWS_PER_READ_MAX``.
-
-        Returns:
-            The rows in token order, including tombstones.
-
-        Raises:
-            StoreError: The read failed.
-        """
-        scan_range = TokenRange.full() if token_range is None else token_range
-        start, end = encode_span(scan_range.first, scan_range.last)
-        if after_key is not None:
-            # Appending a zero byte gives the smallest LMDB key that sorts after it.
-            start = max(start, encode_row_key(hashing.token_of(after_key), after_key) + b"\0")
-        with self._read_table(self._databases.rows) as table, closing(table.walk(start, end)) as entries:
-            return [decode_row(*entry) for entry in islice(entries, max(0, min(limit, ROWS_PER_READ_MAX)))]
+    def _iter_rows(self, token_range: TokenRange) -> Generator[Row, None, None]:
+        span = encode_span(token_range.first, token_range.last)
+        with self._read_table(self._databases.rows) as table, closing(table.walk(*span)) as entries:
+            for entry in entries:
+                yield decode_row(*entry)
 
     @property
     def failure(self) -> str | None:
@@ -369,7 +293,7 @@ class LmdbRowStore(RowStore):
         return self._tombstone_count
 
     @property
-    def transaction_id(self) -> int:
+    def commit_count(self) -> int:
         """The number of the last committed transaction. A copy of the store keeps the number that it was made at."""
         with self._keep_open():
             return int(self._environment.info()["last_txnid"])
@@ -381,11 +305,6 @@ class LmdbRowStore(RowStore):
             pages: int = self._environment.info()["last_pgno"] + 1
             page_bytes: int = self._environment.stat()["psize"]
         return pages * page_bytes
-
-    @property
-    def version_max(self) -> int:
-        """The highest version ever stored, or 0 for a new store. A hybrid logical clock should resume above it."""
-        return self._version_max
 
     def _check_open(self) -> None:
         if self._closed:

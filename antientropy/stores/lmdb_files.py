@@ -7,7 +7,7 @@ checksum, which :mod:`antientropy.stores.lmdb_records` adds and verifies.
   order. The first bit of the digest marks a tombstone.
 - ``tombstones`` indexes the tombstones by version (8 bytes) + token (8 bytes) + digest (16 bytes), with empty values.
 - ``metadata`` holds the metadata entries.
-- ``meta`` holds the format name and the highest version ever stored.
+- ``meta`` holds the format name.
 
 When run with ``python -m``, this module reads every page of a store. :func:`check_data_file` runs it in a subprocess.
 """
@@ -47,7 +47,6 @@ from peerkit.files import FileLock
 
 STORE_FORMAT: Final = b"antientropy rows 4"
 FORMAT_KEY: Final = b"format"
-VERSION_KEY: Final = b"version_max"
 _DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"metadata")
 DATABASES_MAX: Final = len(_DATABASE_NAMES)
 ROW_HEADER: Final = struct.Struct(">Q16s")
@@ -91,7 +90,6 @@ def open_databases(environment: lmdb.Environment, path: Path) -> Databases:
     if is_empty:
         with environment.begin(write=True) as transaction:
             databases = Databases(*(environment.open_db(name, txn=transaction) for name in _DATABASE_NAMES))
-            Table(transaction, databases.meta).put(VERSION_KEY, TOKEN.pack(0))
             transaction.put(FORMAT_KEY, STORE_FORMAT, db=databases.meta)
         return databases
     stored_format = _read_format(environment, path)
@@ -328,6 +326,11 @@ class LmdbReader(RowReader):
     def rows_at(self, tokens: Sequence[int]) -> Iterator[Row]:
         """Yield the rows at `tokens`."""
         for entry in self._read(self._rows, (encode_span(token, token) for token in tokens)):
+            yield decode_row(*entry)
+
+    def rows_in(self, token_range: TokenRange) -> Iterator[Row]:
+        """Yield the rows in a range."""
+        for entry in self._read(self._rows, [encode_span(token_range.first, token_range.last)]):
             yield decode_row(*entry)
 
     def scrub(self, token_range: TokenRange) -> int:

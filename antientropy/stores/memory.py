@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Final
 
-from antientropy.core import hashing
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
-from antientropy.limits import ROWS_PER_READ_MAX, VALUE_BYTES_MAX
+from antientropy.limits import VALUE_BYTES_MAX
 from antientropy.stores.base import RowHeader, RowReader, RowStore
 from antientropy.stores.enforcement import EnforcedWatermarks
 
@@ -101,7 +100,7 @@ class _Table:
     def __init__(self) -> None:
         self.rows: dict[bytes, _StoredRow] = {}
         self.metadata: dict[str, bytes] = {}
-        self.tombstone_count = self.stored_bytes = self.version_max = 0
+        self.tombstone_count = self.stored_bytes = 0
         self._view: _View | None = None
         self._previous_headers: list[RowHeader] | None = None
         self._edits: list[_Edit] = []
@@ -138,7 +137,6 @@ class _Table:
             self._count(self.rows[row.key].row, -1)
         self._unshare((previous, header))[row.key] = _StoredRow(header, row)
         self._count(row, 1)
-        self.version_max = max(self.version_max, row.version)
 
     def delete(self, header: RowHeader) -> None:
         self._count(self._unshare((header, None)).pop(header.key).row, -1)
@@ -172,6 +170,7 @@ class MemoryRowStore(RowStore):
         b'Grace'
     """
 
+    has_blocking_reads = False
     # Each slice of a purge or a drop scans the dictionary, so the slices are large.
     _rows_per_slice = 65_536
     _slices_repair_writes = False
@@ -179,7 +178,8 @@ class MemoryRowStore(RowStore):
     def __init__(self, *, value_bytes_max: int = VALUE_BYTES_MAX) -> None:
         super().__init__(value_bytes_max=value_bytes_max)
         self._table = _Table()
-        self._watermarks = EnforcedWatermarks()
+        self._loaded_watermarks = EnforcedWatermarks()
+        self._commit_count = 0
 
     def _begin_write(self) -> AbstractContextManager[_Table]:
         return nullcontext(self._table)
@@ -199,69 +199,17 @@ class MemoryRowStore(RowStore):
         with self._lock:
             return self._table.metadata.get(name)
 
-    def get(self, key: bytes) -> Row | None:
-        """Look up the row for a key.
-
-        Args:
-            key: The row key.
-
-        Returns:
-            The row, which may be a tombstone, or None if the key is not stored.
-        """
-        with self._lock:
+    def _find_rows(self, keys: Iterable[tuple[int, bytes]]) -> Generator[Row | None, None, None]:
+        # A lookup in a dictionary is atomic, and no write is ever rolled back, so this needs no lock.
+        for _, key in keys:
             stored_row = self._table.rows.get(key)
-        return None if stored_row is None else stored_row.row
+            yield None if stored_row is None else stored_row.row
 
-    def get_many(self, keys: Sequence[bytes]) -> list[Row | None]:
-        """Look up several keys at the same point in time.
-
-        Args:
-            keys: The row keys.
-
-        Returns:
-            The row or tombstone for each key in the given order, with None for a key that is not stored.
-        """
-        with self._lock:
-            stored_rows = [self._table.rows.get(key) for key in keys]
-        return [None if stored_row is None else stored_row.row for stored_row in stored_rows]
-
-    def versions_to_exceed(self, keys: Sequence[bytes]) -> list[int]:
-        """Look up the version that a new write to each key must exceed in order to be stored.
-
-        Args:
-            keys: The row keys.
-
-        Returns:
-            For each key, the higher of its stored version and the write fence of its bucket.
-        """
-        with self._lock:
-            rows = [self._table.rows.get(key) for key in keys]
-            fences = [self._watermarks.get_write_fence(hashing.token_of(key)) for key in keys]
-        return [max(fence, 0 if row is None else row.row.version) for row, fence in zip(rows, fences, strict=True)]
-
-    def scan(
-        self, token_range: TokenRange | None = None, *, after_key: bytes | None = None, limit: int = ROWS_PER_READ_MAX
-    ) -> list[Row]:
-        """Read one page of rows.
-
-        Args:
-            token_range: The range to read. The default is all tokens.
-            after_key: The last key of the previous page, if any.
-            limit: The maximum number of rows to return.
-
-        Returns:
-            The rows in token order, including tombstones.
-        """
-        after_sort_key = None if after_key is None else (hashing.token_of(after_key), after_key)
+    def _iter_rows(self, token_range: TokenRange) -> Generator[Row, None, None]:
         with self._lock:
             view = self._table.share()
-        page: list[Row] = []
-        for header in view.iter_headers(TokenRange.full() if token_range is None else token_range):
-            if len(page) >= limit:
-                break
-            if after_sort_key is None or (header.token, header.key) > after_sort_key:
-                page.append(view.rows[header.key].row)
-        return page
+        for header in view.iter_headers(token_range):
+            yield view.rows[header.key].row
 
     @property
     def row_count(self) -> int:
@@ -277,11 +225,6 @@ class MemoryRowStore(RowStore):
     def stored_bytes(self) -> int:
         """The total size of all keys and values, in bytes."""
         return self._table.stored_bytes
-
-    @property
-    def version_max(self) -> int:
-        """The highest version ever stored, or 0 for a new store."""
-        return self._table.version_max
 
     def close(self) -> None:
         """Do nothing. The method exists so that this store can be used in place of a durable one."""

@@ -207,6 +207,31 @@ class StoreContract:
 
     # --- reading ---
 
+    def test_rows_are_read_by_key(self, store: RowStore) -> None:
+        """Check that get_many returns rows, tombstones and None in the order of the keys, up to a size."""
+        first, second, tombstone = Row(b"a", 1, bytes(9)), Row(b"b", 2, bytes(9)), Row(b"c", 3, b"", deleted=True)
+        store.apply([first, second, tombstone])
+        keys = [b"b", b"unknown", b"a", b"", b"c", b"k" * (KEY_BYTES_MAX + 1)]
+        assert store.get_many(keys) == [second, None, first, None, tombstone, None]
+        assert store.get_many(keys, bytes_max=10) == [second]
+        assert store.get_many(keys, bytes_max=11) == [second, None, first]
+        assert (store.get(b"a"), store.get(b"unknown")) == (first, None)
+        store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(uniform_watermarks(2)))
+        assert store.versions_to_exceed([b"c", b"unknown", b"a"]) == [3, 2, 2]
+
+    def test_a_scan_returns_pages(self, store: RowStore, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Check that scan orders rows by token and key, and that a page may end among the rows of one token."""
+        monkeypatch.setattr(hashing, "token_of", lambda key: key[0] % 3)
+        rows = [Row(b"%d" % number, 1, bytes(9)) for number in reversed(range(9))]
+        store.apply(rows)
+        rows = sort_rows(rows)
+        assert store.scan() == rows
+        assert store.scan(TokenRange(1, 1)) == store.scan(TokenRange(1, 1), after_key=rows[0].key) == rows[3:6]
+        assert store.scan(TokenRange(0, 0), after_key=rows[3].key) == []
+        assert store.scan(after_key=rows[1].key, limit=3) == rows[2:5]
+        assert store.scan(bytes_max=20) == store.scan(bytes_max=11) == rows[:2]
+        assert store.get_many([row.key for row in rows]) == rows
+
     def test_digests_are_in_token_order(self, store: RowStore) -> None:
         """Check that digests() yields the rows of the given ranges in token order, in bounded, non-empty chunks."""
         rows = sort_rows(make_rows(300))
@@ -399,6 +424,35 @@ class StoreContract:
         assert read_all_rows(store) == sort_rows([newest_row, new_row, open_row])
         assert store.rows_rejected == 4
 
+    def test_write_returns_the_rejected_rows(self, store: RowStore) -> None:
+        """Check that new writes obey the write fence, write-backs the purge watermark, and both a closed bucket."""
+        known, closed = Row(b"known", 3, b"x"), Row(b"closed", 30, b"x")
+        store.apply([known])
+        store.purge(uniform_watermarks(10), 0)
+        store.write_metadata(tombstones.WRITE_FENCE_KEY, tombstones.encode_versions(uniform_watermarks(20)))
+        store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(closed))
+        new, late, ancient = Row(b"new", 20, b"x"), Row(b"late", 10, b"x"), Row(b"ancient", 9, b"x")
+        assert store.write([new, late, known, closed]) == [late, closed]
+        expired = Row(b"expired", 9, b"", deleted=True)
+        assert store.write([], [late, ancient, known, Row(b"known", 2, b"x"), expired, closed]) == [ancient, closed]
+        assert read_all_rows(store) == sort_rows([known, new, late])
+        assert store.rows_rejected == 4
+
+    def test_commits_are_counted(self, store: RowStore) -> None:
+        """Check that every transaction that changes rows raises commit_count before it calls the commit hook."""
+        counts = [store.commit_count]
+        store.set_commit_hook(lambda: counts.append(store.commit_count))
+        for change in (
+            lambda: store.apply([Row(b"a", 1, b"", deleted=True)]),
+            lambda: store.apply([Row(b"b", 1, b"")], from_repair=True),
+            lambda: store.write([Row(b"c", 1, b"")], [Row(b"d", 1, b"")]),
+            lambda: store.purge(uniform_watermarks(2), 10),
+            lambda: store.drop_range(FULL_RANGE),
+        ):
+            count_before = store.commit_count
+            change()
+            assert counts[-1] == store.commit_count > count_before
+
     # --- dropping ranges ---
 
     def test_drop_range_removes_exactly_the_rows_in_the_range(self, store: RowStore) -> None:
@@ -550,10 +604,12 @@ class StoreContract:
             store.apply([dropped_row])
             store.write_metadata(CLOSED_BUCKETS_KEY, encode_closed_buckets(dropped_row))
             store.drop_range(TokenRange(dropped_row.token, dropped_row.token))
+            commit_count = store.commit_count
         with self.temporary_store(tmp_path) as store:
             assert read_all_rows(store) == sort_rows(rows)
             check_counters(store, rows)
             assert store.read_metadata("mine") == b"1"
+            assert store.commit_count == commit_count
             assert store.apply([Row(b"late", 8, b"v"), dropped_row]) == 0
             assert store.rows_rejected == 2
             assert store.stored_bytes > 0

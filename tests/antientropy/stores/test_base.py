@@ -36,9 +36,9 @@ def test_a_drop_uses_short_transactions(store: LmdbRowStore) -> None:
 
 def test_dropping_an_empty_range_commits_nothing(store: LmdbRowStore) -> None:
     store.apply(TOMBSTONES[:1])
-    transaction_id = store._environment.info()["last_txnid"]
+    commit_count = store.commit_count
     assert store.drop_range(TokenRange(0, TOMBSTONES[0].token - 1)) == 0
-    assert store._environment.info()["last_txnid"] == transaction_id
+    assert store.commit_count == commit_count
 
 
 @pytest.mark.parametrize("is_durable", [False, True])

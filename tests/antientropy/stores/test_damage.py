@@ -52,10 +52,10 @@ def list_operations(row: Row) -> list[Operation]:
         lambda store: read(store, lambda reader: [*reader.rows_at([row.token])]),
         lambda store: read(store, lambda reader: fingerprints(reader.digests([onward]))),
         lambda store: read(store, lambda reader: fingerprints(reader.tombstones(row.version + 1))),
-        lambda store: (store.read_metadata("mine"), store.read_metadata(WRITE_FENCE_KEY), store.version_max),
+        lambda store: (store.read_metadata("mine"), store.read_metadata(WRITE_FENCE_KEY)),
         lambda store: store.apply([Row(row.key, row.version - 1, b"older")]),
         lambda store: (store.apply([Row(row.key, row.version + 1, b"", True)]), store.row_count, store.tombstone_count),
-        lambda store: (store.apply_read_repair([row]), store.row_count),
+        lambda store: (store.write([], [row]), store.row_count),
         lambda store: store.purge(uniform_versions(row.version + 1), 100),
         lambda store: (store.drop_range(onward), store.tombstone_count),
     ]
@@ -79,7 +79,7 @@ def run_on_copy(path: Path, data: bytes, operation: Operation) -> object:
         return StoreCorruptError
 
 
-@pytest.mark.parametrize(("name", "flips"), [(b"rows", 60), (b"tombstones", 10), (b"metadata", 5), (b"meta", 5)])
+@pytest.mark.parametrize(("name", "flips"), [(b"rows", 60), (b"tombstones", 10), (b"metadata", 5)])
 def test_flipped_bit_never_causes_a_wrong_answer(
     original: Path, name: bytes, flips: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,6 @@ from interleaving import interleave
 from antientropy import LmdbRowStore, MemoryRowStore, Row, TokenRange
 from antientropy.core import hashing
 from antientropy.core.tombstones import PURGE_WATERMARK_KEY, WRITE_FENCE_KEY, encode_versions, uniform_versions
-from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 
 Store = MemoryRowStore | LmdbRowStore
 ROW = Row(b"key", 5, b"value")
@@ -94,8 +93,3 @@ def test_closing_the_store_waits_for_a_write_in_progress(tmp_path: Path) -> None
         store.apply([ROW])
     with LmdbRowStore(tmp_path, durable=False) as store:
         assert store.scan(TokenRange.full()) == [ROW]
-
-
-def test_read_repair_does_not_write_to_a_closed_bucket(store: Store) -> None:
-    store.write_metadata(CLOSED_BUCKETS_KEY, b"\xff" * 32)
-    assert (store.apply_read_repair([ROW]), store.row_count) == (False, 0)

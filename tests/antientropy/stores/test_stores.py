@@ -68,7 +68,6 @@ def assert_consistent(store: Store) -> None:
     reader.close()
     assert store.row_count == len(rows)
     assert store.tombstone_count == sum(row.deleted for row in rows)
-    assert store.version_max == max([row.version for row in rows], default=0)
     assert rows == sorted(rows, key=lambda row: (row.token, row.key))
 
 
@@ -121,7 +120,7 @@ def test_acknowledged_writes_survive_sigkill(tmp_path: Path, acknowledged_min: i
         assert acknowledged_count <= len(rows_per_batch) <= acknowledged_count + 1
         hot = store.get(b"hot")
         assert hot is not None
-        assert hot.version == len(rows_per_batch) == store.version_max
+        assert hot.version == len(rows_per_batch)
         assert_consistent(store)
         assert store.apply([Row(b"hot", hot.version + 1, b"alive")]) == 1
 
@@ -372,7 +371,7 @@ def test_lmdb_reads_many_rows_of_one_token_in_batches(tmp_path: Path, monkeypatc
 
 
 def test_get_many_rejects_too_many_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("antientropy.stores.lmdb.ROWS_PER_READ_MAX", 2)
+    monkeypatch.setattr("antientropy.stores.base.ROWS_PER_READ_MAX", 2)
     with LmdbRowStore(tmp_path) as store, pytest.raises(StoreError, match="2"):
         store.get_many([b"a", b"b", b"c"])
 
