@@ -93,7 +93,21 @@ class RangeLeasedError(RepairError):
 
 
 class StaleReplicaError(RepairError):
-    """The replica has missed a purge, as an old backup has, so repairing it may resurrect deleted rows."""
+    """A replica has missed a purge, as an old backup has, so its rows could resurrect deleted ones.
+
+    Args:
+        stale_endpoint: The replica that has missed the purge.
+        purged_endpoint: The replica that has purged beyond the last repair of the stale one.
+    """
+
+    def __init__(self, stale_endpoint: str, purged_endpoint: str) -> None:
+        self.stale_endpoint = stale_endpoint
+        self.purged_endpoint = purged_endpoint
+        self.detail = (
+            f"is stale and may resurrect deleted rows: {purged_endpoint} has purged tombstones that it may have missed."
+            " Move its store aside and let repair fill a new one, or repair with --force and accept that risk"
+        )
+        super().__init__(f"{stale_endpoint} {self.detail}")
 
 
 class PeerError(RepairError):

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.config import RepairConfig, make_version_formatter
+from antientropy.config import RepairConfig
 from antientropy.core import tombstones
 from antientropy.core.tokens import (
     BUCKET_BITS,
@@ -159,6 +159,33 @@ class WatermarkStore:
             before = self.read()
             self._write_all(before, before.with_inherited(sponsors, buckets))
 
+    def admit(self, peer: tombstones.Watermarks, buckets: tombstones.Buckets, *, local: str, remote: str) -> None:
+        """Check that this replica may exchange rows with another one, and durably adopt that replica's watermarks.
+
+        Both sides call this under their lease on ``buckets`` and before the first row, each with the result of the
+        other's :meth:`read`. A side whose check fails still sends its watermarks, so that the stale side learns of it.
+
+        Args:
+            peer: The watermarks of the other replica.
+            buckets: The buckets whose rows will be exchanged.
+            local: The endpoint of this replica.
+            remote: The endpoint of the other replica.
+
+        Raises:
+            StaleReplicaError: One side is stale, and nothing was saved. If it is this one, :meth:`take_stale_buckets`
+                returns the affected buckets.
+        """
+        with self._lock:
+            before = self.read()
+            is_stale = buckets & (before.repaired < peer.purge_watermarks)
+            if is_stale.any():
+                self._stale_buckets.update(np.flatnonzero(is_stale).tolist())
+                raise StaleReplicaError(local, remote)
+            if (buckets & (peer.repaired < before.purge_watermarks)).any():
+                raise StaleReplicaError(remote, local)
+            adopted = np.where(buckets, peer.purge_watermarks, np.uint64(0))
+            self._write_all(before, before.with_purge(adopted))
+
     def adopt_purge(self, purge_watermarks: tombstones.Versions) -> None:
         """Remember the purges of a replica with which the whole store has just been found equal.
 
@@ -294,7 +321,7 @@ def check_not_stale(
     token_range: TokenRange,
     purge_watermarks: NDArray[np.uint64],
     local: str,
-    config: RepairConfig,
+    config: RepairConfig,  # noqa: ARG001
 ) -> None:
     """Check that this replica cannot resurrect rows whose tombstones were purged on other replicas.
 
@@ -310,12 +337,7 @@ def check_not_stale(
     """
     stale_buckets = watermark_store.find_stale_buckets(token_range, purge_watermarks)
     if stale_buckets.any():
-        repaired = watermark_store.read().repaired
-        raise StaleReplicaError(
-            tombstones.describe_stale_replica(
-                local, stale_buckets, repaired, purge_watermarks, make_version_formatter(config.version_time)
-            )
-        )
+        raise StaleReplicaError(local, "another replica")
 
 
 def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig, now: float) -> None:

@@ -29,6 +29,33 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class Watermarks(_message.Message):
+    """The watermarks that decide whether two replicas may exchange rows. Each field has one version for each bucket of the
+    range in question. It is a packed column or, if all are equal, the byte 255 followed by one version as in
+    ValidateRequest. If it is empty, all are 0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPAIRED_FIELD_NUMBER: _builtins.int
+    PURGED_FIELD_NUMBER: _builtins.int
+    repaired: _builtins.bytes
+    purged: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        repaired: _builtins.bytes = ...,
+        purged: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["purged", b"purged", "repaired", b"repaired"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Watermarks: _TypeAlias = Watermarks  # noqa: Y015
+
+@_typing.final
 class ValidateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -21,6 +21,7 @@ from antientropy.core.rows import Row, RowSums
 from antientropy.core.sketch import encode_column
 from antientropy.core.skipped_rows import SkippedRow, SkippedRows
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_span
+from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
@@ -181,6 +182,23 @@ def decode_purge_watermarks(data: bytes, token_range: TokenRange) -> NDArray[np.
         if end != len(data):
             raise PeerMessageError(f"invalid purge watermarks: {len(data) - end} trailing bytes")
     return watermarks
+
+
+def encode_watermarks(watermarks: Watermarks, token_range: TokenRange) -> pb.Watermarks:
+    """Encode what a peer needs for :meth:`~antientropy.replica.watermarks.WatermarkStore.admit` in a range."""
+    return pb.Watermarks(
+        repaired=encode_purge_watermarks(watermarks.repaired, token_range),
+        purged=encode_purge_watermarks(watermarks.purge_watermarks, token_range),
+    )
+
+
+def decode_watermarks(message: pb.Watermarks, token_range: TokenRange) -> Watermarks:
+    """Decode and validate the watermarks of a peer, with 0 for the buckets outside the range."""
+    repaired = decode_purge_watermarks(message.repaired, token_range)
+    purge_watermarks = decode_purge_watermarks(message.purged, token_range)
+    if (purge_watermarks > repaired).any():
+        raise PeerMessageError("invalid watermarks: a purge watermark exceeds its repaired watermark")
+    return Watermarks(repaired, repaired, purge_watermarks)
 
 
 def encode_version(version: int) -> bytes:
