@@ -15,9 +15,9 @@ import dataclasses
 import functools
 import resource
 import sys
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol
 
 import grpc
 import grpc.aio
@@ -57,40 +57,8 @@ _LIVENESS_TO_PROTO: Final = {
 _STATM: Final = Path("/proc/self/statm")
 
 
-@runtime_checkable
-class MemberRegistry(Protocol):
-    """Optional hooks of an application that remembers its members for longer than gossip does.
-
-    The application publishes their host ids under ``ABSENT_MEMBERS_KEY``, so that ``nodetool status`` shows them.
-    """
-
-    def list_absent_members(self) -> Mapping[str, str]:
-        """Return the last endpoint, by host id, of each member that only the application knows."""
-        ...
-
-    async def remove_absent_member(self, host_id: str) -> None:
-        """Permanently remove one of those members, at the request of an operator."""
-        ...
-
-
 class Application(Protocol):
-    """The hooks through which an application participates in leave, drain and remove operations."""
-
-    def check_leave(self) -> None:
-        """Check that the cluster can safely lose this node. It is not called for a forced leave.
-
-        Raises:
-            LifecycleError: Leaving is unsafe. The message should state what would be lost and mention the force option.
-        """
-        ...
-
-    def check_remove(self) -> None:
-        """Check that this node may remove other nodes. It is not called for a forced removal.
-
-        Raises:
-            LifecycleError: Removal is not allowed. The message should state why and what to do.
-        """
-        ...
+    """The hook through which an application prepares for a leave or a drain."""
 
     async def stop_serving(self, reason: str) -> None:
         """Permanently stop accepting work, and report ``reason`` ("leaving" or "draining") to clients.
@@ -125,8 +93,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     Args:
         node: The node to administer.
-        application: The application that runs on the node. It can veto a leave or a removal, and is asked to stop
-            serving before the node leaves or is drained.
+        application: The application that runs on the node. It is asked to stop serving before the node leaves or is
+            drained.
     """
 
     def __init__(self, node: AsyncGossiper, application: Application | None = None) -> None:
@@ -245,8 +213,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         if not can_transition(status, Status.LEFT):
             raise LifecycleError(f"a node with status {status} cannot leave the cluster")
         if self._application is not None:
-            if not request.force:
-                self._application.check_leave()
             await self._application.stop_serving("leaving")
         self._node.set_health(serving=False, reason="leaving")
         report = await self._node.leave(timeout_seconds=request.timeout_seconds)
@@ -292,29 +258,12 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         info = self._node.info()
         return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not is_active, generation=info.generation)
 
-    def _find_absent_member(self, prefix: str, absent_ids: Collection[str]) -> str | None:
-        """Return the one of ``absent_ids`` that starts with ``prefix``, provided that no other host id does."""
-        matches = [host_id for host_id in absent_ids if host_id.startswith(prefix)]
-        if not prefix or not matches:
-            return None
-        host_ids = {view.host_id or "" for view in self._node.members()}.union(matches)
-        if sum(host_id.startswith(prefix) for host_id in host_ids) > 1:
-            raise LifecycleError(f"several host ids start with {prefix!r}; give more of the host id")
-        return matches[0]
-
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
         """Permanently remove a dead node from the cluster."""
-        if self._application is not None and not request.force:
-            self._application.check_remove()
         return await self._remove(request)
 
     async def _remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:
-        if isinstance(self._application, MemberRegistry):
-            absent_members = self._application.list_absent_members()
-            if absent_id := self._find_absent_member(request.host_id, absent_members):
-                await self._application.remove_absent_member(absent_id)
-                return admin_pb2.RemoveResponse(endpoint=absent_members[absent_id], host_id=absent_id)
         endpoints_by_host_id = {view.host_id: view.endpoint for view in self._node.members()}
         host_id = self._node.remove(request.host_id)
         return admin_pb2.RemoveResponse(endpoint=endpoints_by_host_id.get(host_id, ""), host_id=host_id)
@@ -324,8 +273,6 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Permanently remove an endpoint without contacting it."""
         endpoint = canonical_endpoint(request.endpoint)
         self._check_can_assassinate(endpoint)
-        if self._application is not None and not request.force:
-            self._application.check_remove()
         self._node.assassinate(endpoint, force=request.force)
         return admin_pb2.AssassinateResponse(endpoint=endpoint)
 

@@ -126,11 +126,8 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
 
     async def _decommission(self, *, force: bool) -> None:
         node = self._node
-        if not self._is_leaving():
-            if not (node.failure or node.gossiper.info().gossip_active):
-                raise ClusterError("cannot hand off partitions while gossip is off; use nodetool enablegossip")
-            if self._application is not None and not force:
-                self._application.check_leave()
+        if not (self._is_leaving() or node.failure or node.gossiper.info().gossip_active):
+            raise ClusterError("cannot hand off partitions while gossip is off; use nodetool enablegossip")
         await node.decommission(force=force)
 
     async def CancelDecommission(  # noqa: N802

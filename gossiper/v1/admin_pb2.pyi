@@ -454,20 +454,16 @@ class LeaveRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
-    FORCE_FIELD_NUMBER: _builtins.int
     timeout_seconds: _builtins.float
     """How long to wait for all live peers to confirm the departure. Must be above 0 and at most one hour."""
-    force: _builtins.bool
-    """Leave even if the application reports that the cluster cannot safely lose this node."""
     def __init__(
         self,
         *,
         timeout_seconds: _builtins.float = ...,
-        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -626,7 +622,7 @@ class RemoveRequest(_message.Message):
     host_id: _builtins.str
     """The UUID that the node publishes as HOST_ID."""
     force: _builtins.bool
-    """Remove the node even if the application reports that this is unsafe. A node that is alive is never removed."""
+    """Remove the node even if a sharded cluster may lose rows by it. A node that is alive is never removed."""
     def __init__(
         self,
         *,

@@ -21,21 +21,14 @@ def cluster_to_json(
 ) -> dict[str, Any]:
     """Return the JSON output of ``describecluster``."""
     members = list_members(view, ring)
-    schemas: dict[str, list[str]] = {}
     releases: dict[str, list[str]] = {}
     for member in members:
-        schema = member.values.get("SCHEMA", "UNKNOWN") if member.alive else "UNREACHABLE"
-        schemas.setdefault(schema, []).append(member.endpoint)
         releases.setdefault(member.values.get("RELEASE_VERSION", "UNKNOWN"), []).append(member.endpoint)
     node_counts = Counter(member.datacenter for member in members)
     down_counts = Counter(member.datacenter for member in members if not member.alive)
     states = Counter(member.state[1] for member in members)
     return {
         "cluster_name": view.cluster_name,
-        "schema_versions": [
-            {"schema": schema, "endpoints": schemas[schema]}
-            for schema in sorted(schemas, key=lambda schema: (schema == "UNREACHABLE", schema))
-        ],
         "node_counts": {
             "live": len(members) - down_counts.total(),
             **{state: states[state] for state in ("joining", "moving", "leaving")},
@@ -61,11 +54,8 @@ def cluster_to_json(
 
 
 def format_describecluster(content: Mapping[str, Any]) -> str:
-    """Format ``describecluster`` as Cassandra does, without the snitch and the partitioner, which do not apply."""
-    lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", "\tSchema versions:"]
-    for version in content["schema_versions"]:
-        endpoints = ", ".join(map(escape_unprintable, version["endpoints"]))
-        lines += [f"\t\t{escape_unprintable(version['schema'])}: [{endpoints}]", ""]
+    """Format ``describecluster`` as Cassandra does, without the snitch, the partitioner and the schemas."""
+    lines = ["Cluster Information:", f"\tName: {escape_unprintable(content['cluster_name'])}", ""]
     lines.append("Stats for all nodes:")
     lines += [f"\t{name.capitalize()}: {count}" for name, count in content["node_counts"].items()]
     lines += ["", "Data Centers: "]
@@ -89,12 +79,9 @@ def format_describecluster(content: Mapping[str, Any]) -> str:
     return "\n".join(lines).rstrip("\n")
 
 
-@node_command("nodetool describecluster", "nodetool describecluster --output json | jq '.schema_versions | length'")
+@node_command("nodetool describecluster", "nodetool describecluster --output json | jq '.release_versions | length'")
 def describecluster(options: Options) -> None:
-    """Show the cluster's name, node counts and versions.
-
-    If more than one schema version is listed besides UNREACHABLE, the nodes disagree about the schema.
-    """
+    """Show the cluster's name, node counts and versions."""
     with connect(options) as node:
         view = node.query("GetClusterView")
         replicas = node.describe_replicas()

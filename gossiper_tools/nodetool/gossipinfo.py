@@ -19,13 +19,11 @@ if TYPE_CHECKING:
 _STATE_ORDER: Final = (
     "STATUS",
     "LOAD",
-    "SCHEMA",
     "DC",
     "RACK",
     "RELEASE_VERSION",
     "NET_VERSION",
     "HOST_ID",
-    "RPC_READY",
     "INTERNAL_ADDRESS_AND_PORT",
 )
 #: The number of intervals by which a heartbeat must lag before the output explains that.
@@ -42,8 +40,7 @@ def format_gossipinfo(view: GetClusterViewResponse) -> str:
             f"  heartbeat:{endpoint.heartbeat}",
         ]
         for state in sorted(endpoint.states, key=lambda state: _state_sort_key(state.key)):
-            value = "<hidden>" if state.key == "TOKENS" else escape_unprintable(state.value)
-            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{value}")
+            lines.append(f"  {escape_unprintable(state.key)}:{state.version}:{escape_unprintable(state.value)}")
     if _has_outdated_heartbeats(view):
         lines += ["", "Note: with monitors, the heartbeat of a live member advances only on the node that watches it."]
     return "\n".join(lines) + "\n"
@@ -65,7 +62,7 @@ def _state_sort_key(key: str) -> tuple[int, str]:
 
 
 def gossipinfo_to_json(view: GetClusterViewResponse) -> dict[str, Any]:
-    """Return the JSON output of ``gossipinfo``. Unlike the text output, it includes the value of TOKENS."""
+    """Return the JSON output of ``gossipinfo``."""
     content = message_to_dict(view)
     content["endpoints"].sort(key=lambda endpoint: address_sort_key(endpoint["endpoint"]))
     for endpoint in content["endpoints"]:

@@ -101,12 +101,9 @@ def format_info(
     info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary] = ()
 ) -> str:
     """Format ``info`` as Cassandra does, omitting the JVM fields and appending gossip and repair fields."""
-    values = {} if local_member is None else local_member.values
-    tokens = [] if local_member is None else local_member.tokens
     lines = [
         format_field("ID", escape_unprintable(info.host_id)),
         format_field("Gossip active", str(info.gossip_active).lower()),
-        format_field("Native Transport active", str(values.get("RPC_READY") == "true").lower()),
         format_field("Load", format_bytes(None if local_member is None else local_member.load_bytes)),
         format_field("Generation No", info.generation),
         format_field("Uptime (seconds)", int(info.uptime_seconds)),
@@ -117,10 +114,6 @@ def format_info(
     ring_member = None if local_member is None else local_member.ring_member
     if ring_member is not None:
         lines.append(format_field("Partitions", format_partition_counts(ring_member)))
-    elif not tokens:
-        lines.append(format_field("Token", "(node is not joined to the cluster)"))
-    else:
-        lines += [format_field("Token", escape_unprintable(token)) for token in tokens]
     status = "" if local_member is None else local_member.status
     if local_member is not None and ring_member is not None and local_member.state[1] == "joining":
         status = "BOOT"
@@ -149,11 +142,9 @@ def info_to_json(
     load_bytes = None if local_member is None else local_member.load_bytes
     return {
         **message_to_dict(info),
-        "native_transport_active": local_member is not None and local_member.values.get("RPC_READY") == "true",
         "load_bytes": None if load_bytes is None else int(load_bytes),
         "generation_time": format_rfc3339(info.generation),
         "memory_resident_bytes": int(info.memory_resident_bytes),
-        "tokens": [] if local_member is None else local_member.tokens,
         **(partition_counts_to_json(local_member.ring_member) if local_member and local_member.ring_member else {}),
         "counters": {counter.name: counter.value for counter in info.counters},
         **(replica_summaries[0].to_json() if len(replica_summaries) == 1 else {}),

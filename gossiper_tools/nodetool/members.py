@@ -82,11 +82,6 @@ class Member:
         return load if 0 <= load < float("inf") else None
 
     @property
-    def tokens(self) -> list[str]:
-        """The tokens in the comma-separated TOKENS state."""
-        return [token for token in self.values.get("TOKENS", "").split(",") if token]
-
-    @property
     def datacenter(self) -> str:
         """The member's data center, or Cassandra's placeholder if it has not published one."""
         return self.values.get("DC", "UNKNOWN_DC")

@@ -59,14 +59,14 @@ def format_status(view: StatusView, *, color: bool = False, width: int | None = 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.
     """
     ownership_title = "Owns (effective)" if view.ownership else "Owns"
-    count_title = "Tokens" if view.ring is None else "Partitions"
-    rows = [("--", "Address", "Load", count_title, ownership_title, "Host ID", "Rack")]
+    is_sharded = view.ring is not None
+    rows = [("--", "Address", "Load", *(["Partitions"] if is_sharded else []), ownership_title, "Host ID", "Rack")]
     rows += [
         (
             member.liveness[0] + member.state[0],
             escape_unprintable(member.endpoint),
             format_bytes(member.load_bytes),
-            _format_tokens(member) if view.ring is None else _format_partitions(member),
+            *([_format_partitions(member)] if is_sharded else []),
             f"{view.ownership[member.endpoint]:.1%}" if member.endpoint in view.ownership else "?",
             escape_unprintable(member.host_id or "?"),
             escape_unprintable(member.rack),
@@ -77,7 +77,7 @@ def format_status(view: StatusView, *, color: bool = False, width: int | None = 
         rows,
         width,
         short_titles={"Owns (effective)": "Owns"},
-        optional_columns=("Tokens", "Rack", ownership_title) if view.ring is None else ("Rack", "Partitions", "Load"),
+        optional_columns=("Rack", "Partitions", "Load") if is_sharded else ("Rack", ownership_title),
     )
     blocks = []
     for datacenter in sorted({member.datacenter for member in view.members}):
@@ -91,10 +91,6 @@ def format_status(view: StatusView, *, color: bool = False, width: int | None = 
     if view.ring is not None:
         cluster_line += f"Replication factor: {view.ring.replication_factor}\n"
     return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view))
-
-
-def _format_tokens(member: Member) -> str:
-    return str(len(member.tokens)) if "TOKENS" in member.values else "?"
 
 
 def _format_partitions(member: Member) -> str:
@@ -124,17 +120,6 @@ def _build_notes(view: StatusView) -> list[str]:
         for member in view.members
         if member.alive and not member.serving
     ]
-    absent_host_ids = {
-        host_id
-        for member in view.members
-        if member.alive
-        for host_id in member.values.get("absent-members", "").split()
-    }
-    notes += [
-        f"host ID {escape_unprintable(host_id)} is down and has no known address, but still counts as a member; "
-        "start it, or run nodetool removenode"
-        for host_id in sorted(absent_host_ids)
-    ]
     if any(member.endpoint not in view.ownership for member in view.members):
         subject = "the ownership of the other nodes" if view.ownership else "ownership"
         notes.append(f"{subject} is unknown: {view.ownership_unknown_reason}")
@@ -157,7 +142,6 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
             "state": member.state[1],
             "status": member.liveness[0] + member.state[0],
             "load_bytes": member.load_bytes if member.load_bytes is None else int(member.load_bytes),
-            "token_count": len(member.tokens) if "TOKENS" in member.values else None,
             "owns_ratio": view.ownership.get(member.endpoint),
             **({} if view.ring is None else partition_counts_to_json(member.ring_member)),
             "host_id": member.host_id,

@@ -125,7 +125,7 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
             options.show({"endpoint": response.endpoint, "changed": response.changed}, text)
             return
         if node.describe_ring() is None:
-            response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS, force=force)
+            response = node.execute("Leave", _CONFIRMATION_SECONDS, timeout_seconds=_CONFIRMATION_SECONDS)
         else:
             continuation = "the decommission continues; run the command again to follow it, or with --cancel to stop it"
             response = _follow_handoff(

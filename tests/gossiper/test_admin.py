@@ -23,7 +23,6 @@ from gossiper.admin import (
     get_resident_memory_bytes,
 )
 from gossiper.core.messages import Liveness, Opinion
-from gossiper.errors import LifecycleError
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run
@@ -57,19 +56,10 @@ async def call_and_get_error(admin: GossipAdmin, method: str, **fields: Any) -> 
 
 
 class FakeApplication:
-    """A fake application that records stop requests and can veto leaving and removal."""
+    """A fake application that records stop requests."""
 
     def __init__(self) -> None:
         self.stop_reasons: list[str] = []
-        self.is_needed = False
-
-    def check_leave(self) -> None:
-        if self.is_needed:
-            raise LifecycleError("this node holds the last replica")
-
-    def check_remove(self) -> None:
-        if self.is_needed:
-            raise LifecycleError("the member may still be running in another partition")
 
     async def stop_serving(self, reason: str) -> None:
         self.stop_reasons.append(reason)
@@ -227,15 +217,9 @@ def test_leave_stops_the_application_and_reports_informed_peers() -> None:
     async def scenario(
         cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication
     ) -> None:
-        app.is_needed = True
-        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (
-            FAILED,
-            "this node holds the last replica",
-        )
-        assert app.stop_reasons == []
         cluster.network.cut(nodes[0].endpoint, nodes[2].endpoint)
         cluster.network.cut(nodes[1].endpoint, nodes[2].endpoint)
-        left = await call(admin, "Leave", timeout_seconds=1, force=True)
+        left = await call(admin, "Leave", timeout_seconds=1)
         assert (list(left.informed_peers), list(left.uninformed_peers)) == ([nodes[1].endpoint], [nodes[2].endpoint])
         assert app.stop_reasons == ["leaving"]
         view = nodes[1].member(nodes[0].endpoint)
@@ -288,15 +272,11 @@ def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
 
 def test_only_dead_nodes_can_be_removed() -> None:
     async def scenario(
-        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication
+        cluster: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, _: FakeApplication
     ) -> None:
         host_id = nodes[2].host_id
         code, details = await call_and_get_error(admin, "Remove", host_id=host_id)
         assert (code, "alive" in details) == (FAILED, True)
-        app.is_needed = True
-        assert "another partition" in (await call_and_get_error(admin, "Remove", host_id=host_id))[1]
-        assert "another partition" in (await call_and_get_error(admin, "Assassinate", endpoint=nodes[1].endpoint))[1]
-        app.is_needed = False
         code, details = await call_and_get_error(admin, "Remove", host_id="status")
         assert (code, "host id status" in details) == (FAILED, True)
         code, details = await call_and_get_error(admin, "Assassinate", endpoint="x")

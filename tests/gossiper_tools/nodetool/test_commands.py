@@ -43,9 +43,7 @@ def make_endpoint_view(
         "RACK": "rack1",
         "HOST_ID": HOST_IDS[number - 1],
         "LOAD": "135690.0",
-        "TOKENS": "5",
         "RELEASE_VERSION": "0.1.0",
-        "SCHEMA": "aaaa",
         **states,
     }
     if status is not None:
@@ -70,7 +68,7 @@ def make_cluster_view(*endpoints: gossip_pb2.EndpointView) -> gossip_pb2.GetClus
     views = endpoints or (
         make_endpoint_view("127.0.0.1:7000", 1),
         make_endpoint_view("127.0.0.1:7001", 2, liveness=2, status="shutdown,true"),
-        make_endpoint_view("127.0.0.1:7002", 3, liveness=3, LOAD="(absent)", status="BOOT,7", TOKENS="(absent)"),
+        make_endpoint_view("127.0.0.1:7002", 3, liveness=3, LOAD="(absent)", status="BOOT,7"),
     )
     return gossip_pb2.GetClusterViewResponse(
         cluster_name="demo", local_endpoint=views[0].endpoint, endpoints=sorted(views, key=lambda view: view.endpoint)
@@ -211,10 +209,10 @@ async def test_status_of_three_nodes_on_one_host(run: Run) -> None:
         "=======================\n"
         "Status=Up/Down\n"
         "|/ State=Normal/Leaving/Joining/Moving\n"
-        "--  Address         Load        Tokens  Owns (effective)  Host ID                               Rack\n"
-        "UN  127.0.0.1:7000  132.51 KiB  1       100.0%            00000000-0000-4000-8000-000000000001  rack1\n"
-        "DN  127.0.0.1:7001  132.51 KiB  1       100.0%            00000000-0000-4000-8000-000000000002  rack1\n"
-        "?J  127.0.0.1:7002  ?           ?       0.0%              00000000-0000-4000-8000-000000000003  rack1\n"
+        "--  Address         Load        Owns (effective)  Host ID                               Rack\n"
+        "UN  127.0.0.1:7000  132.51 KiB  100.0%            00000000-0000-4000-8000-000000000001  rack1\n"
+        "DN  127.0.0.1:7001  132.51 KiB  100.0%            00000000-0000-4000-8000-000000000002  rack1\n"
+        "?J  127.0.0.1:7002  ?           0.0%              00000000-0000-4000-8000-000000000003  rack1\n"
         "\n",
         "",
     )
@@ -224,7 +222,7 @@ async def test_status_groups_by_data_center(run: Run) -> None:
     view = make_cluster_view(
         make_endpoint_view("10.0.0.10:7000", 1, status="LEAVING,5"),
         make_endpoint_view("10.0.0.9:7000", 2, status="BOOT", DC="east", RACK="r2", LOAD="512"),
-        make_endpoint_view("10.0.0.8:7000", 3, DC="east", TOKENS="1,2,3", LOAD="many"),
+        make_endpoint_view("10.0.0.8:7000", 3, DC="east", LOAD="many"),
         make_endpoint_view("10.0.0.7:7000", 4, status="LEFT,5,99"),
         make_endpoint_view("10.0.0.6:7000", 5, status=None, liveness=2, HOST_ID="(absent)"),
     )
@@ -236,17 +234,17 @@ async def test_status_groups_by_data_center(run: Run) -> None:
         "=======================\n"
         "Status=Up/Down\n"
         "|/ State=Normal/Leaving/Joining/Moving\n"
-        "--  Address         Load        Tokens  Owns  Host ID                               Rack\n"
-        "D?  10.0.0.6:7000   132.51 KiB  1       ?     ?                                     rack1\n"
-        "UL  10.0.0.10:7000  132.51 KiB  1       ?     00000000-0000-4000-8000-000000000001  rack1\n"
+        "--  Address         Load        Owns  Host ID                               Rack\n"
+        "D?  10.0.0.6:7000   132.51 KiB  ?     ?                                     rack1\n"
+        "UL  10.0.0.10:7000  132.51 KiB  ?     00000000-0000-4000-8000-000000000001  rack1\n"
         "\n"
         "Datacenter: east\n"
         "================\n"
         "Status=Up/Down\n"
         "|/ State=Normal/Leaving/Joining/Moving\n"
-        "--  Address         Load        Tokens  Owns  Host ID                               Rack\n"
-        "UN  10.0.0.8:7000   ?           3       ?     00000000-0000-4000-8000-000000000003  rack1\n"
-        "UJ  10.0.0.9:7000   512 bytes   1       ?     00000000-0000-4000-8000-000000000002  r2\n"
+        "--  Address         Load        Owns  Host ID                               Rack\n"
+        "UN  10.0.0.8:7000   ?           ?     00000000-0000-4000-8000-000000000003  rack1\n"
+        "UJ  10.0.0.9:7000   512 bytes   ?     00000000-0000-4000-8000-000000000002  r2\n"
         "\n"
         "Note: 10.0.0.9:7000 is up but not serving: its status is BOOT\n"
         f"Note: ownership is unknown: the node at 127.0.0.1:{port} does not support repair\n"
@@ -261,7 +259,7 @@ async def test_suspect_node_is_shown_as_neither_up_nor_down(run: Run) -> None:
         summary = await run("describecluster", port=port)
     assert "\n?N  10.0.0.2:7000 " in text.out
     assert json_result.json["nodes"][1]["liveness"] == "suspect"
-    assert "UNREACHABLE" not in summary.out
+    assert "Unreachable: 0" in summary.out
 
 
 async def test_status_does_not_guess_the_ownership_of_nodes_whose_ranges_it_cannot_know(run: Run) -> None:
@@ -306,7 +304,6 @@ async def test_status_json(run: Run) -> None:
         "state": "normal",
         "status": "UN",
         "load_bytes": 135690,
-        "token_count": 1,
         "owns_ratio": 1.0,
         "host_id": HOST_IDS[0],
         "generation": 1_700_000_001,
@@ -316,7 +313,6 @@ async def test_status_json(run: Run) -> None:
     }
     assert [node["liveness"] for node in nodes] == ["up", "down", "unknown"]
     assert nodes[2]["load_bytes"] is None
-    assert nodes[2]["token_count"] is None
     assert nodes[2]["evidence_age_seconds"] is None
 
 
@@ -485,7 +481,7 @@ async def test_gossipinfo_explains_an_old_heartbeat_of_a_live_member(run: Run, i
 async def test_gossipinfo(run: Run) -> None:
     view = make_cluster_view(
         make_endpoint_view("10.0.0.2:7000", 2, role="primary", ZONE="z"),
-        make_endpoint_view("10.0.0.1:7000", 1, TOKENS="(absent)", LOAD="(absent)", SCHEMA="(absent)", RACK="(absent)"),
+        make_endpoint_view("10.0.0.1:7000", 1, LOAD="(absent)", RACK="(absent)"),
     )
     async with serve_admin(FakeGossip(view)) as port:
         result = await run("gossipinfo", port=port)
@@ -494,23 +490,21 @@ async def test_gossipinfo(run: Run) -> None:
         "10.0.0.1:7000\n"
         "  generation:1700000001\n"
         "  heartbeat:101\n"
-        "  STATUS:22:NORMAL,5\n"
+        "  STATUS:21:NORMAL,5\n"
         "  DC:16:datacenter1\n"
         "  RELEASE_VERSION:20:0.1.0\n"
         "  HOST_ID:17:00000000-0000-4000-8000-000000000001\n"
         "10.0.0.2:7000\n"
         "  generation:1700000002\n"
         "  heartbeat:102\n"
-        "  STATUS:22:NORMAL,5\n"
+        "  STATUS:21:NORMAL,5\n"
         "  LOAD:18:135690.0\n"
-        "  SCHEMA:21:aaaa\n"
         "  DC:16:datacenter1\n"
         "  RACK:19:rack1\n"
         "  RELEASE_VERSION:20:0.1.0\n"
         "  HOST_ID:17:00000000-0000-4000-8000-000000000002\n"
-        "  TOKENS:23:<hidden>\n"
-        "  ZONE:24:z\n"
-        "  role:25:primary\n"
+        "  ZONE:22:z\n"
+        "  role:23:primary\n"
         "\n",
         "",
     )
@@ -573,10 +567,6 @@ async def test_describecluster(run: Run) -> None:
         0,
         "Cluster Information:\n"
         "\tName: demo\n"
-        "\tSchema versions:\n"
-        "\t\taaaa: [127.0.0.1:7000]\n"
-        "\n"
-        "\t\tUNREACHABLE: [127.0.0.1:7001, 127.0.0.1:7002]\n"
         "\n"
         "Stats for all nodes:\n"
         "\tLive: 1\n"
@@ -626,22 +616,19 @@ def make_node_info(*, active: bool = True) -> gossip_pb2.GetNodeInfoResponse:
 
 
 async def test_info(run: Run) -> None:
-    view = make_cluster_view(make_endpoint_view("127.0.0.1:7000", 1, TOKENS="1,2", RPC_READY="true"))
+    view = make_cluster_view(make_endpoint_view("127.0.0.1:7000", 1))
     async with serve_admin(FakeGossip(view, info=make_node_info())) as port:
         result = await run("info", port=port)
     assert result == CommandResult(
         0,
         "ID                     : 00000000-0000-4000-8000-000000000001\n"
         "Gossip active          : true\n"
-        "Native Transport active: true\n"
         "Load                   : 132.51 KiB\n"
         "Generation No          : 1700000001\n"
         "Uptime (seconds)       : 61\n"
         "Resident Memory (MB)   : 50.00\n"
         "Data Center            : datacenter1\n"
         "Rack                   : rack1\n"
-        "Token                  : 1\n"
-        "Token                  : 2\n"
         "Bootstrap state        : COMPLETED\n"
         "Endpoint               : 127.0.0.1:7000\n"
         "Heartbeat              : 101\n"
@@ -659,10 +646,8 @@ async def test_info_of_a_node_that_is_not_in_its_own_view(run: Run) -> None:
     async with serve_admin(FakeGossip(view, info=make_node_info(active=False))) as port:
         result = await run("info", port=port)
     assert "Gossip active          : false\n" in result.out
-    assert "Native Transport active: false\n" in result.out
     assert "Generation No          : 1700000001\n" in result.out
     assert "Load                   : ?\n" in result.out
-    assert "Token                  : (node is not joined to the cluster)\n" in result.out
     assert "Bootstrap state        : NEEDS_BOOTSTRAP\n" in result.out
 
 
@@ -673,7 +658,6 @@ async def test_info_json(run: Run) -> None:
         "endpoint": "127.0.0.1:7000",
         "host_id": HOST_IDS[0],
         "gossip_active": True,
-        "native_transport_active": False,
         "load_bytes": 135690,
         "generation": 1_700_000_001,
         "generation_time": "2023-11-14T22:13:21.000Z",
@@ -682,7 +666,6 @@ async def test_info_json(run: Run) -> None:
         "memory_resident_bytes": 52_428_800,
         "datacenter": "datacenter1",
         "rack": "rack1",
-        "tokens": ["5"],
         "interval_seconds": 0.1,
         "seeds": ["127.0.0.1:7000", "127.0.0.1:7001"],
         "release_version": "0.1.0",
@@ -951,7 +934,7 @@ async def test_json_output_mirrors_the_response_fields(run: Run) -> None:
         phi = (await run("failuredetector", "--output", "json", port=port)).json["endpoints"]
         cluster = (await run("describecluster", "--output", "json", port=port)).json
     assert (endpoint["liveness"], endpoint["interval_seconds"]) == ("up", 1.0)
-    assert endpoint["states"][0] == {"key": "STATUS", "version": 22, "value": "NORMAL,5"}
+    assert endpoint["states"][0] == {"key": "STATUS", "version": 21, "value": "NORMAL,5"}
     assert (phi[0]["phi"], phi[0]["liveness"]) == (0.123457, "up")
     assert phi[1]["silence_seconds"] is None, "silence_seconds should be null if no heartbeat was received"
     assert cluster["node_counts"] == {"live": 1, "joining": 1, "moving": 0, "leaving": 0, "unreachable": 2}

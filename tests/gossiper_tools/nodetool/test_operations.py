@@ -125,8 +125,6 @@ async def test_decommission_reports_how_many_peers_confirmed(run: Run) -> None:
     assert "2 of 2" in result.out
     assert node.requests == [pb.LeaveRequest(timeout_seconds=10.0)]
     assert 10.0 < node.deadlines_seconds[0] < 21.0, "the deadline must be the node's wait plus nodetool's timeout"
-    await run(node, "decommission", "-f")
-    assert node.requests[1] == pb.LeaveRequest(timeout_seconds=10.0, force=True)
 
 
 async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) -> None:

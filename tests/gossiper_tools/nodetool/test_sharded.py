@@ -23,7 +23,7 @@ from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.core.placement import partition_of
-from gossiper import AsyncGossiper, GossipConfig, LifecycleError
+from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 
 TIMEOUT_SECONDS = 90
@@ -32,16 +32,9 @@ KEYS = [b"key%d" % number for number in range(16)]
 
 @dataclass
 class Hooks:
-    """An application that records why it stopped serving, and that objects to leaving and removing on request."""
+    """An application that records why it stopped serving."""
 
-    objects: bool = False
     reasons: list[str] = field(default_factory=list)
-
-    def check_leave(self) -> None:
-        if self.objects:
-            raise LifecycleError("the application objects")
-
-    check_remove = check_leave
 
     async def stop_serving(self, reason: str) -> None:
         self.reasons.append(reason)
@@ -190,12 +183,10 @@ async def test_decommission_hands_off_first_and_reports_success_although_the_nod
     async with open_member_channel(str(node.admin_address)) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="decommission"):
             await admin_pb2_grpc.GossipAdminServiceStub(channel).Leave(
-                admin_pb2.LeaveRequest(timeout_seconds=1, force=True), timeout=TIMEOUT_SECONDS
+                admin_pb2.LeaveRequest(timeout_seconds=1), timeout=TIMEOUT_SECONDS
             )
     (await cluster.run(node, "assassinate", "--force", other.gossiper.endpoint)).assert_error(1, "removenode")
     (await cluster.run(node, "removenode", "--force", other.gossiper.host_id)).assert_error(1, "alive")
-    cluster.hooks.objects = True
-    (await cluster.run(node, "decommission")).assert_error(1, "objects")
 
     async def exit_after_leaving() -> None:
         await node.wait_stopped()
@@ -246,8 +237,6 @@ async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recr
     assert "Unreachable: 1" in (await cluster.run(node, "describecluster")).out
 
     (await cluster.run(node, "removenode", host_id[:8])).assert_error(1, "loss")
-    cluster.hooks.objects = True
-    (await cluster.run(node, "removenode", host_id[:8])).assert_error(1, "objects")
     assert (await cluster.query(node, "removenode", "--force", host_id[:8])) == {
         "endpoint": endpoint,
         "host_id": host_id,
