@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import numpy as np
 from numpy.typing import NDArray
@@ -175,6 +176,55 @@ class RowDigests:
         """A mask of the rows that are tombstones, taken from the first bit of each digest. Shape (n,), dtype bool."""
         flags: NDArray[np.bool_] = (self.digests[:, 0] >> np.uint64(63)) != 0
         return flags
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RowBatch:
+    """Valid rows with distinct keys, as columns in token order. Copying them needs no :class:`Row` objects."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    headers: RowDigests
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return len(self.keys)
+
+    @classmethod
+    def from_rows(cls, rows: Sequence[Row]) -> RowBatch:
+        """Return `rows` as columns."""
+        headers = RowDigests.from_lists(
+            [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
+        )
+        return cls([row.key for row in rows], [row.value for row in rows], headers)
+
+    @classmethod
+    def concatenate(cls, parts: Sequence[RowBatch]) -> RowBatch:
+        """Return the rows of all `parts`, in the given order."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        for part in parts:
+            keys += part.keys
+            values += part.values
+        return cls(keys, values, RowDigests.concatenate([part.headers for part in parts]))
+
+    def to_rows(self) -> list[Row]:
+        """Return the rows as objects."""
+        return list(map(Row, self.keys, self.headers.versions.tolist(), self.values, self.headers.tombstones.tolist()))
+
+    def take(self, where: NDArray[np.bool_] | slice) -> RowBatch:
+        """Return the rows that a mask of shape (n,) or a slice selects."""
+        if isinstance(where, slice):
+            return RowBatch(self.keys[where], self.values[where], self.headers.take(where))
+        if where.all():
+            return self
+        flags = where.tolist()
+        return RowBatch([*compress(self.keys, flags)], [*compress(self.values, flags)], self.headers.take(where))
+
+    @property
+    def row_bytes(self) -> int:
+        """The total size of the keys and values."""
+        return sum(map(len, self.keys)) + sum(map(len, self.values))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
-from antientropy.core.rows import Changes, Row, RowDigests
+from antientropy.core.rows import Changes, Row, RowBatch, RowDigests
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
@@ -231,6 +231,47 @@ class RowStore(ABC):
         """Yield the verified rows of a range, ordered by token and key."""
         with closing(self.read()) as reader:
             yield from reader.rows_in(token_range)
+
+    def read_batch(self, token_range: TokenRange, after_key: bytes | None, limit: int, bytes_max: int) -> RowBatch:
+        """Read one page of rows for a bulk copy.
+
+        Args:
+            token_range: The range to read.
+            after_key: The last key of the previous page, if any.
+            limit: The maximum number of rows to return.
+            bytes_max: The page ends with the row at which the keys and values reach this size, in bytes.
+
+        Returns:
+            The rows that :meth:`scan` returns, as columns.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        return RowBatch.from_rows(self.scan(token_range, after_key=after_key, limit=limit, bytes_max=bytes_max))
+
+    def apply_batch(self, batch: RowBatch) -> None:
+        """Store the rows of a bulk copy, as :meth:`apply` stores those of a repair.
+
+        Args:
+            batch: Rows whose tokens and digests have been verified.
+
+        Raises:
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
+            StoreError: The write failed.
+        """
+        self.apply(batch.to_rows(), from_repair=True)
+
+    def _has_rows(self, token_range: TokenRange) -> bool:
+        """Return True if the range has a row or a tombstone."""
+        with closing(self.read()) as reader:
+            return any(True for _ in reader.iter_headers(token_range))
+
+    def _drop_slice(self, token_range: TokenRange) -> tuple[int, int | None]:
+        """Remove the first rows of a range. Return their number, and the last token unless no row was left."""
+        headers = self._remove_rows(
+            lambda transaction: islice(transaction.iter_headers(token_range), self._rows_per_slice)
+        )
+        return len(headers), headers[-1].token if len(headers) == self._rows_per_slice else None
 
     @property
     def commit_count(self) -> int:
@@ -524,18 +565,14 @@ class RowStore(ABC):
         Raises:
             StoreError: A write failed. Some rows may have been removed, and the call can be repeated.
         """
-        removed_count = 0
-
-        def select_slice(transaction: StoreTransaction) -> Iterator[RowHeader]:
-            return islice(transaction.iter_headers(token_range), self._rows_per_slice)
-
-        while True:
-            headers = self._remove_rows(select_slice)
-            removed_count += len(headers)
-            if len(headers) < self._rows_per_slice:
-                return removed_count
+        if not self._has_rows(token_range):
+            return 0
+        removed_count, last_token = self._drop_slice(token_range)
+        while last_token is not None:
             # More rows may share the last token. Earlier tokens are not revisited, so writers cannot prolong the drop.
-            token_range = TokenRange(headers[-1].token, token_range.last)
+            slice_count, last_token = self._drop_slice(TokenRange(last_token, token_range.last))
+            removed_count += slice_count
+        return removed_count
 
     def write_metadata(self, name: str, value: bytes) -> None:
         """Write a metadata entry. Watermarks and closed buckets are enforced as soon as the call returns.

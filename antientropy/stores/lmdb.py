@@ -8,27 +8,37 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import compress, groupby
+from operator import itemgetter
 from pathlib import Path
 from types import TracebackType
 from typing import Final
 
 import lmdb
+import numpy as np
 
-from antientropy.core.rows import Row
+from antientropy.core import hashing
+from antientropy.core.rows import Changes, Row, RowBatch
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import KEY_BYTES_MAX, LMDB_MAP_BYTES, LMDB_READERS_MAX, VALUE_BYTES_MAX
-from antientropy.stores.base import RowHeader, RowStore, StoreTransaction
+from antientropy.stores.base import RowHeader, RowStore, StoreTransaction, check_row
 from antientropy.stores.enforcement import EnforcedWatermarks
 from antientropy.stores.lmdb_files import (
     DATABASES_MAX,
     ROW_HEADER,
+    TOKEN,
     Databases,
     LmdbReader,
+    Span,
     check_data_file,
+    decode_batch,
     decode_header,
+    decode_headers,
     decode_row,
+    encode_batch,
     encode_index_key,
+    encode_index_keys,
     encode_index_start,
     encode_row_key,
     encode_span,
@@ -40,6 +50,24 @@ from antientropy.stores.lmdb_files import (
     translate_errors,
 )
 from antientropy.stores.lmdb_records import DamageError, DamageGuard, Table, verify_record
+
+#: The limits of one transaction of a drop, which then takes about as long as a slice of repair writes.
+_DROP_ROWS_MAX: Final = 4_096
+_DROP_BYTES_MAX: Final = 8 * 1024 * 1024
+
+
+def _read_records(table: Table, span: Span, limit: int, bytes_max: int) -> tuple[list[bytes], list[bytes], bool]:
+    """Return the first keys and payloads of the rows in `span`, and whether a limit was reached."""
+    db_keys, payloads, row_bytes = [], [], 0
+    overhead_bytes = TOKEN.size + ROW_HEADER.size
+    with closing(table.walk(*span)) as entries:
+        for db_key, payload in entries:
+            db_keys.append(db_key)
+            payloads.append(payload)
+            row_bytes += len(db_key) + len(payload) - overhead_bytes
+            if row_bytes >= bytes_max or len(db_keys) >= limit:
+                return db_keys, payloads, True
+    return db_keys, payloads, False
 
 
 class LmdbTransaction:
@@ -83,6 +111,51 @@ class LmdbTransaction:
     def put_metadata(self, name: str, value: bytes) -> None:
         """Store a metadata entry."""
         self._metadata.replace(name.encode(), value)
+
+    def put_batch(self, batch: RowBatch) -> Changes:
+        """Store the rows that win over the stored ones, and return the changes."""
+        db_keys, payloads = encode_batch(batch)
+        is_winner = np.ones(len(batch), np.bool_)
+        replaced_keys, replaced_headers = [], []
+        for position, stored_header in self._find_stored(db_keys):
+            # The version and the digest are big-endian, so their bytes compare as they do.
+            if payloads[position][: ROW_HEADER.size] > stored_header:
+                replaced_keys.append(db_keys[position])
+                replaced_headers.append(stored_header)
+            else:
+                is_winner[position] = False
+        added, removed = batch.headers.take(is_winner), decode_headers(replaced_keys, replaced_headers)
+        flags = is_winner.tolist()
+        self._rows.put_many([*compress(db_keys, flags)], compress(payloads, flags))
+        for index_key in encode_index_keys(removed):
+            self._tombstones.delete(index_key)
+        for index_key in encode_index_keys(added):
+            self._tombstones.replace(index_key, b"")
+        return Changes.concatenate([Changes.from_added(added), Changes.from_removed(removed)])
+
+    def _find_stored(self, db_keys: list[bytes]) -> Iterator[tuple[int, bytes]]:
+        """Yield the position and the stored header of each key that is stored.
+
+        One walk replaces a lookup for each key, because a bucket that is being copied has few rows. Each bucket has its
+        own walk, since those in between may be full.
+        """
+        positions = dict(zip(db_keys, range(len(db_keys)), strict=True))
+        for _, group in groupby(db_keys, itemgetter(0)):
+            bucket_keys = list(group)
+            for db_key, payload in self._rows.walk(min(bucket_keys), max(bucket_keys) + b"\0"):
+                if db_key in positions:
+                    yield positions[db_key], payload[: ROW_HEADER.size]
+
+    def delete_first(self, token_range: TokenRange) -> tuple[Changes, bool]:
+        """Remove the first rows of a range. Return the changes, and whether more rows may be left."""
+        span = encode_span(token_range.first, token_range.last)
+        db_keys, payloads, has_more = _read_records(self._rows, span, _DROP_ROWS_MAX, _DROP_BYTES_MAX)
+        removed = decode_headers(db_keys, payloads)
+        if db_keys:
+            self._rows.delete_many(db_keys[0], len(db_keys))
+        for index_key in encode_index_keys(removed):
+            self._tombstones.delete(index_key)
+        return Changes.from_removed(removed), has_more
 
 
 class LmdbRowStore(RowStore):
@@ -238,6 +311,31 @@ class LmdbRowStore(RowStore):
             self._guard.check()  # A reader may have found damage in the meantime.
         self._row_count, self._tombstone_count = row_count, tombstone_count
 
+    def apply_batch(self, batch: RowBatch) -> None:
+        """Store the rows of a bulk copy in one transaction.
+
+        Args:
+            batch: Rows whose tokens and digests have been verified.
+
+        Raises:
+            RowRejectedError: A row exceeds a limit. Nothing was applied.
+            StoreError: The write failed.
+        """
+        if max(map(len, batch.values), default=0) > self.value_bytes_max:
+            for row in batch.to_rows():
+                check_row(row, self.value_bytes_max)
+        with self._fair_lock.hold():
+            with self._begin_write() as transaction:
+                changes = transaction.put_batch(batch)
+            self._report_commit(changes or None, self.commit_count)
+
+    def _drop_slice(self, token_range: TokenRange) -> tuple[int, int | None]:
+        with self._fair_lock.hold():
+            with self._begin_write() as transaction:
+                changes, has_more = transaction.delete_first(token_range)
+            self._report_commit(changes or None, self.commit_count)
+        return len(changes), int(changes.tokens[-1]) if has_more else None
+
     def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
         """Do nothing, because LMDB numbers its transactions itself."""
 
@@ -276,6 +374,29 @@ class LmdbRowStore(RowStore):
         with self._read_table(self._databases.rows) as table, closing(table.walk(*span)) as entries:
             for entry in entries:
                 yield decode_row(*entry)
+
+    def read_batch(self, token_range: TokenRange, after_key: bytes | None, limit: int, bytes_max: int) -> RowBatch:
+        """Read one page of rows for a bulk copy.
+
+        Args:
+            token_range: The range to read.
+            after_key: The last key of the previous page, if any.
+            limit: The maximum number of rows to return.
+            bytes_max: The page ends with the row at which the keys and values reach this size, in bytes.
+
+        Returns:
+            The rows that :meth:`scan` returns, as columns.
+
+        Raises:
+            StoreError: The read failed.
+        """
+        start, end = encode_span(token_range.first, token_range.last)
+        if after_key is not None:
+            # Appending a zero byte gives the smallest LMDB key that sorts after it.
+            start = max(start, encode_row_key(hashing.token_of(after_key), after_key) + b"\0")
+        with self._read_table(self._databases.rows) as table:
+            db_keys, payloads, _ = _read_records(table, (start, end), limit, bytes_max)
+        return decode_batch(db_keys, payloads)
 
     @property
     def failure(self) -> str | None:

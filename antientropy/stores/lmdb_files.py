@@ -29,8 +29,9 @@ from typing import Final
 
 import lmdb
 import numpy as np
+from numpy.typing import NDArray
 
-from antientropy.core.rows import Row, RowDigests
+from antientropy.core.rows import Row, RowBatch, RowDigests
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import (
     StoreClosedError,
@@ -141,6 +142,40 @@ def decode_row(db_key: bytes, payload: bytes) -> Row:
     """Return the row of a verified row record."""
     version, digest = ROW_HEADER.unpack_from(payload)
     return Row(db_key[TOKEN.size :], version, payload[ROW_HEADER.size :], digest[0] >= 0x80)
+
+
+def decode_headers(db_keys: Sequence[bytes], payloads: Sequence[bytes]) -> RowDigests:
+    """Return the tokens, versions and digests of verified row records."""
+    tokens = np.array(db_keys, f"S{TOKEN.size}").view(">u8")  # The conversion keeps the first bytes of each string.
+    headers = np.array(payloads, f"S{ROW_HEADER.size}").view(">u8").reshape(-1, 3)
+    return RowDigests(tokens.astype(np.uint64), headers[:, 0].astype(np.uint64), headers[:, 1:].astype(np.uint64))
+
+
+def decode_batch(db_keys: Sequence[bytes], payloads: Sequence[bytes]) -> RowBatch:
+    """Return the rows of verified row records."""
+    token_bytes, header_bytes = TOKEN.size, ROW_HEADER.size
+    keys, values = [db_key[token_bytes:] for db_key in db_keys], [payload[header_bytes:] for payload in payloads]
+    return RowBatch(keys, values, decode_headers(db_keys, payloads))
+
+
+def encode_batch(batch: RowBatch) -> tuple[list[bytes], list[bytes]]:
+    """Return the LMDB keys and the payloads of rows."""
+    headers = batch.headers
+    db_keys = map(bytes.__add__, _pack_columns(headers.tokens), batch.keys)
+    return [*db_keys], [*map(bytes.__add__, _pack_columns(headers.versions, headers.digests), batch.values)]
+
+
+def encode_index_keys(rows: RowDigests) -> list[bytes]:
+    """Return the sorted keys that the tombstones among `rows` have in the tombstone index."""
+    tombstones = rows.take(rows.tombstones)
+    return sorted(_pack_columns(tombstones.versions, tombstones.tokens, tombstones.digests))
+
+
+def _pack_columns(*columns: NDArray[np.uint64]) -> list[bytes]:
+    """Return the numbers of each row as one big-endian string."""
+    table = np.column_stack(columns).astype(">u8")
+    packed_rows: list[bytes] = table.view(f"V{table.itemsize * table.shape[1]}").ravel().tolist()
+    return packed_rows
 
 
 def find_tombstone(rows: Table, index_key: bytes) -> RowHeader:

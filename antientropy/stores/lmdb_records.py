@@ -11,7 +11,7 @@ LMDB has no checksums, so two rules protect a store:
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -96,6 +96,22 @@ class Table:
     def put(self, key: bytes, payload: bytes) -> None:
         """Store a record. The caller must have read `key` in this transaction, which verifies what is overwritten."""
         self._transaction.put(key, xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload, db=self._database)
+
+    def put_many(self, keys: Sequence[bytes], payloads: Iterable[bytes]) -> None:
+        """Store records. The caller must have walked over their keys in this transaction, as for :meth:`put`."""
+        records = [
+            xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload
+            for key, payload in zip(keys, payloads, strict=True)
+        ]
+        with self._transaction.cursor(self._database) as cursor:
+            cursor.putmulti(zip(keys, records, strict=True))
+
+    def delete_many(self, first_key: bytes, count: int) -> None:
+        """Remove `count` consecutive records, over which the caller has walked in this transaction."""
+        with self._transaction.cursor(self._database) as cursor:
+            cursor.set_key(first_key)
+            for _ in range(count):
+                cursor.delete()
 
     def replace(self, key: bytes, payload: bytes) -> None:
         """Store a record that the caller has not read."""

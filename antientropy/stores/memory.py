@@ -211,6 +211,12 @@ class MemoryRowStore(RowStore):
         for header in view.iter_headers(token_range):
             yield view.rows[header.key].row
 
+    def _has_rows(self, token_range: TokenRange) -> bool:
+        # A snapshot would sort all rows, and make the drop that follows copy them.
+        first, last = token_range.first, token_range.last
+        with self._lock:
+            return any(first <= stored_row.header.token <= last for stored_row in self._table.rows.values())
+
     @property
     def row_count(self) -> int:
         """The number of rows, including tombstones."""

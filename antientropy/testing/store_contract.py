@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import HashTree
-from antientropy.core.rows import Changes, Row, RowDigests
+from antientropy.core.rows import Changes, Row, RowBatch, RowDigests
 from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
 from antientropy.errors import RowRejectedError, StoreClosedError, StoreCorruptError, StoreError
 from antientropy.limits import (
@@ -184,6 +184,8 @@ class StoreContract:
             for from_repair in (False, True):
                 with pytest.raises(RowRejectedError):
                     store.apply([valid_row, invalid_row], from_repair=from_repair)
+        with pytest.raises(RowRejectedError):
+            store.apply_batch(RowBatch.from_rows(sort_rows([valid_row, Row(b"k", 1, bytes(self.value_bytes_max + 1))])))
         with pytest.raises(ZeroDivisionError):
             store.apply(Row(b"%d" % number, 1, b"%d" % (1 // (3 - number))) for number in range(5))
         assert read_all_rows(store) == []
@@ -204,6 +206,26 @@ class StoreContract:
         assert store.apply(rows, from_repair=True) == 600
         assert store.apply(rows, from_repair=True) == 0
         assert read_all_rows(store) == sort_rows([*newer_rows, *rows[100:]])
+
+    @_property_settings
+    @given(stored_rows=_row_lists, copied_rows=_row_lists)
+    def test_a_batch_follows_the_same_conflict_rules(self, stored_rows: list[Row], copied_rows: list[Row]) -> None:
+        """Check that a bulk copy leaves the same rows, tombstone index and reported changes as apply."""
+        stored_rows = [*stored_rows, Row(b"old", 1, b"", True), Row(b"new", 2, b"\0"), Row(b"live\0", 1, b"")]
+        copied_rows = [*copied_rows, Row(b"old", 2, b"\0"), Row(b"new", 1, b""), Row(b"live\0", 1, b"", True)]
+        with self.temporary_store() as source, self.temporary_store() as store:
+            recorder = ChangeRecorder()
+            store.subscribe(recorder)
+            store.apply(stored_rows)
+            source.apply(copied_rows)
+            store.apply_batch(source.read_batch(FULL_RANGE, None, 100, 1_000))
+            source.apply(stored_rows)
+            rows = read_all_rows(source)
+            assert read_all_rows(store) == rows
+            assert recorder.rows() == [fingerprint(row) for row in rows]
+            check_counters(store, rows)
+            with open_reader(store) as reader:
+                assert sorted(fingerprints(reader.tombstones(9))) == [fingerprint(row) for row in rows if row.deleted]
 
     # --- reading ---
 
@@ -231,6 +253,9 @@ class StoreContract:
         assert store.scan(after_key=rows[1].key, limit=3) == rows[2:5]
         assert store.scan(bytes_max=20) == store.scan(bytes_max=11) == rows[:2]
         assert store.get_many([row.key for row in rows]) == rows
+        assert store.read_batch(FULL_RANGE, rows[1].key, 3, 100).to_rows() == rows[2:5]
+        assert store.read_batch(FULL_RANGE, None, 3, 11).to_rows() == rows[:2]
+        assert store.read_batch(TokenRange(0, 0), rows[3].key, 3, 100).to_rows() == []
 
     def test_digests_are_in_token_order(self, store: RowStore) -> None:
         """Check that digests() yields the rows of the given ranges in token order, in bounded, non-empty chunks."""
@@ -446,12 +471,15 @@ class StoreContract:
             lambda: store.apply([Row(b"a", 1, b"", deleted=True)]),
             lambda: store.apply([Row(b"b", 1, b"")], from_repair=True),
             lambda: store.write([Row(b"c", 1, b"")], [Row(b"d", 1, b"")]),
+            lambda: store.apply_batch(RowBatch.from_rows([Row(b"e", 1, b"")])),
             lambda: store.purge(uniform_watermarks(2), 10),
             lambda: store.drop_range(FULL_RANGE),
         ):
             count_before = store.commit_count
             change()
             assert counts[-1] == store.commit_count > count_before
+        counts.clear()
+        assert (store.drop_range(FULL_RANGE), counts) == (0, []), "dropping an empty range must not commit"
 
     # --- dropping ranges ---
 

@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from antientropy.core import hashing
 from antientropy.core.diff.messages import varint
 from antientropy.core.merkle import Root
-from antientropy.core.rows import Row, RowSums
+from antientropy.core.rows import Row, RowBatch, RowDigests, RowSums
 from antientropy.core.sketch import encode_column
 from antientropy.core.skipped_rows import SkippedRow, SkippedRows
 from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TOKEN_MAX, TokenRange, node_span
 from antientropy.core.tombstones import Watermarks
-from antientropy.errors import PeerMessageError, RowRejectedError
+from antientropy.errors import PeerMessageError
 from antientropy.limits import (
     CHUNK_BYTES_MAX,
     CHUNK_ROWS_MAX,
@@ -36,7 +36,6 @@ from antientropy.limits import (
     TOKENS_PER_REQUEST_MAX,
     VALUE_BYTES_CEILING,
 )
-from antientropy.stores.base import check_row
 from antientropy.v1 import repair_pb2 as pb
 
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
@@ -271,38 +270,53 @@ def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
     for row in rows:
         row_bytes = len(row.key) + len(row.value) + _ROW_OVERHEAD_BYTES
         if batch and (chunk_bytes + row_bytes > CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_SENT_MAX):
-            yield _encode_chunk(batch)
+            yield _encode_chunk(RowBatch.from_rows(batch))
             batch, chunk_bytes = [], _CHUNK_OVERHEAD_BYTES
         batch.append(row)
         chunk_bytes += row_bytes
     if batch:
+        yield _encode_chunk(RowBatch.from_rows(batch))
+
+
+def encode_batch(batch: RowBatch) -> Iterator[EncodedChunk]:
+    """Encode at most ``CHUNK_ROWS_MAX`` rows as messages, each of which is smaller than 1 MiB or has a single row."""
+    if len(batch) > 1 and _CHUNK_OVERHEAD_BYTES + batch.row_bytes + len(batch) * _ROW_OVERHEAD_BYTES > CHUNK_BYTES_MAX:
+        yield from encode_batch(batch.take(slice(len(batch) // 2)))
+        yield from encode_batch(batch.take(slice(len(batch) // 2, None)))
+    elif batch:
         yield _encode_chunk(batch)
 
 
-def _encode_chunk(rows: list[Row]) -> EncodedChunk:
-    tombstone_flags = np.array([row.deleted for row in rows], np.bool_)
+def _encode_chunk(batch: RowBatch) -> EncodedChunk:
+    count, headers = len(batch), batch.headers
+    tombstone_flags = headers.tombstones
     tombstone_mode = (
         _TOMBSTONE_MODE_SOME if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
     )
     columns = (
-        varint(len(rows) << 2 | tombstone_mode),
-        pack_column(np.array([len(row.key) for row in rows], np.uint64)),
-        pack_column(np.array([len(row.value) for row in rows], np.uint64)),
-        pack_column(np.array([row.version for row in rows], np.uint64)),
+        varint(count << 2 | tombstone_mode),
+        pack_column(np.fromiter(map(len, batch.keys), np.uint64, count)),
+        pack_column(np.fromiter(map(len, batch.values), np.uint64, count)),
+        pack_column(headers.versions),
         np.packbits(tombstone_flags, bitorder="little").tobytes() if tombstone_mode == _TOMBSTONE_MODE_SOME else b"",
-        _xor_digests([row.digest for row in rows]),
+        _xor_digests(headers),
     )
-    content = b"".join([row.key for row in rows]) + b"".join([row.value for row in rows])
+    content = b"".join(batch.keys + batch.values)
     message = pb.RowColumns(columns=b"".join(columns), content=content)
-    return EncodedChunk(message, [row.token for row in rows], len(rows), len(content))
+    return EncodedChunk(message, headers.tokens.tolist(), count, len(content))
 
 
-def _xor_digests(digests: list[bytes]) -> bytes:
-    """Return the XOR of ``digests``."""
-    return hashing.digest_bytes(np.bitwise_xor.reduce(hashing.digest_columns(b"".join(digests)), axis=0))
+def _xor_digests(rows: RowDigests) -> bytes:
+    """Return the XOR of the digests of ``rows``."""
+    return hashing.digest_bytes(np.bitwise_xor.reduce(rows.digests, axis=0))
 
 
 def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
+    """Return the result of :func:`decode_batch` as row objects."""
+    return decode_batch(message, token_range).to_rows()
+
+
+def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
     """Decode a chunk of rows, and validate it against its digest, the token range and the limits of the protocol.
 
     Returns:
@@ -327,19 +341,28 @@ def decode_rows(message: pb.RowColumns, token_range: TokenRange) -> list[Row]:
     if len(data) - end != hashing.DIGEST_BYTES:
         raise PeerMessageError(f"invalid chunk digest: expected {hashing.DIGEST_BYTES} bytes, got {len(data) - end}")
     # Check the individual lengths first, because a sum of huge lengths could overflow to the expected size.
-    content_bytes = len(message.content)
+    content = message.content
+    content_bytes = len(content)
     if max(int(key_lengths.max()), int(value_lengths.max())) > content_bytes or content_bytes != int(
         key_lengths.sum() + value_lengths.sum()
     ):
         raise PeerMessageError(
             f"invalid chunk: the key and value lengths do not add up to its {content_bytes} content bytes"
         )
+    _check_lengths(key_lengths, value_lengths, tombstone_flags)
     end_offsets = np.cumsum(np.concatenate((key_lengths, value_lengths)).astype(np.int64)).tolist()
-    rows = _split_rows(message.content, [0, *end_offsets], versions.tolist(), tombstone_flags.tolist())
-    _check_rows(rows, token_range)
-    if _xor_digests([row.digest for row in rows]) != data[end:]:
+    parts = [content[start:end] for start, end in pairwise([0, *end_offsets])]
+    keys, values = parts[:count], parts[count:]
+    tokens = np.fromiter(map(hashing.token_of, keys), np.uint64, count)
+    if not ((tokens[1:] >= tokens[:-1]).all() and token_range.contains_each(tokens).all()):
+        raise PeerMessageError(f"invalid chunk: a row is out of order or outside the range {token_range}")
+    if len(set(keys)) != count:
+        raise PeerMessageError("invalid chunk: it contains a duplicate key")
+    digests = b"".join(map(hashing.row_digest, keys, versions.tolist(), tombstone_flags.tolist(), values))
+    headers = RowDigests(tokens, versions, hashing.digest_columns(digests))
+    if _xor_digests(headers) != data[end:]:
         raise PeerMessageError(f"a chunk of {count} rows does not match its digest")
-    return rows
+    return RowBatch(keys, values, headers)
 
 
 def encode_skipped(skipped: SkippedRows) -> pb.SkippedRows | None:
@@ -420,34 +443,20 @@ def _unpack_flags(data: bytes, count: int, tombstone_mode: int, start: int) -> t
     return np.unpackbits(bits, count=count, bitorder="little").astype(np.bool_), end
 
 
-def _split_rows(content: bytes, offsets: list[int], versions: list[int], tombstone_flags: list[bool]) -> list[Row]:
-    """Split ``content`` (n keys followed by n values) into rows. ``offsets`` holds the 2n + 1 boundaries."""
-    count = len(versions)
-    return [
-        Row(
-            content[offsets[index] : offsets[index + 1]],
-            versions[index],
-            content[offsets[count + index] : offsets[count + index + 1]],
-            tombstone_flags[index],
+def _check_lengths(
+    key_lengths: NDArray[np.uint64], value_lengths: NDArray[np.uint64], tombstone_flags: NDArray[np.bool_]
+) -> None:
+    """Validate the sizes of the keys and values of a chunk."""
+    if key_lengths.min() == 0 or key_lengths.max() > KEY_BYTES_MAX:
+        raise PeerMessageError(
+            f"invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {key_lengths.min()} to {key_lengths.max()}"
         )
-        for index in range(count)
-    ]
-
-
-def _check_rows(rows: list[Row], token_range: TokenRange) -> None:
-    """Validate the size, key uniqueness, token order and token range of ``rows``."""
-    previous_token = token_range.first
-    try:
-        for row in rows:
-            check_row(row, VALUE_BYTES_CEILING)
-            token = row.token
-            if not previous_token <= token <= token_range.last:
-                raise PeerMessageError(f"the row at token {token} is out of order or outside the range {token_range}")
-            previous_token = token
-    except RowRejectedError as error:
-        raise PeerMessageError(str(error)) from error
-    if len({row.key for row in rows}) != len(rows):
-        raise PeerMessageError("invalid chunk: it contains a duplicate key")
+    if value_lengths.max() > VALUE_BYTES_CEILING:
+        raise PeerMessageError(
+            f"value too large: expected at most {VALUE_BYTES_CEILING} bytes, got {value_lengths.max()}"
+        )
+    if value_lengths[tombstone_flags].any():
+        raise PeerMessageError("invalid tombstone: expected an empty value")
 
 
 class OpenSession(Enum):

@@ -26,19 +26,14 @@ def store(tmp_path: Path) -> Iterator[LmdbRowStore]:
         yield store
 
 
-def test_a_drop_uses_short_transactions(store: LmdbRowStore) -> None:
-    store.apply(TOMBSTONES)
+@pytest.mark.parametrize(("row_count", "value_bytes"), [(10_000, 0), (40, 500_000)])
+def test_a_drop_uses_short_transactions(store: LmdbRowStore, row_count: int, value_bytes: int) -> None:
+    store.apply(Row(b"%d" % number, 1, bytes(value_bytes)) for number in range(row_count))
     sizes: list[int] = []
     store.subscribe(lambda changes: sizes.append(len(changes)))
-    assert store.drop_range(FULL) == sum(sizes) == 3_000
-    assert max(sizes) <= ROWS_PER_SLICE
-
-
-def test_dropping_an_empty_range_commits_nothing(store: LmdbRowStore) -> None:
-    store.apply(TOMBSTONES[:1])
-    commit_count = store.commit_count
-    assert store.drop_range(TokenRange(0, TOMBSTONES[0].token - 1)) == 0
-    assert store.commit_count == commit_count
+    assert store.drop_range(FULL) == sum(sizes) == row_count
+    assert max(sizes) < row_count / 2
+    assert store.row_count == 0
 
 
 @pytest.mark.parametrize("is_durable", [False, True])

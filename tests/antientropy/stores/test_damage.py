@@ -13,6 +13,7 @@ import lmdb
 import pytest
 
 from antientropy import LmdbRowStore, Row, RowReader, TokenRange
+from antientropy.core.rows import RowBatch
 from antientropy.core.tombstones import WRITE_FENCE_KEY, encode_versions, uniform_versions
 from antientropy.errors import StoreCorruptError
 from antientropy.testing.store_contract import fingerprints
@@ -56,6 +57,8 @@ def list_operations(row: Row) -> list[Operation]:
         lambda store: store.apply([Row(row.key, row.version - 1, b"older")]),
         lambda store: (store.apply([Row(row.key, row.version + 1, b"", True)]), store.row_count, store.tombstone_count),
         lambda store: (store.write([], [row]), store.row_count),
+        lambda store: store.read_batch(onward, None, 2, 10_000).to_rows(),
+        lambda store: (store.apply_batch(RowBatch.from_rows([row])), store.row_count),
         lambda store: store.purge(uniform_versions(row.version + 1), 100),
         lambda store: (store.drop_range(onward), store.tombstone_count),
     ]

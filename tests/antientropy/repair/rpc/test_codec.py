@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from antientropy.core.hashing import EMPTY_DIGEST
 from antientropy.core.merkle import Root
-from antientropy.core.rows import Row
+from antientropy.core.rows import Row, RowBatch
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
 from antientropy.errors import PeerMessageError
 from antientropy.limits import (
@@ -228,7 +228,7 @@ def test_any_corrupted_byte_in_chunk_is_detected() -> None:
 
 def forge_chunk(rows: list[Row]) -> pb.RowColumns:
     """Return a chunk with a correct digest, without validating its rows."""
-    return codec._encode_chunk(rows).message
+    return codec._encode_chunk(RowBatch.from_rows(rows)).message
 
 
 def test_unordered_duplicate_or_out_of_range_rows_are_rejected() -> None:
