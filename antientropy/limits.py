@@ -20,6 +20,14 @@ CHUNK_ROWS_MAX: Final = 4_096
 #: The maximum number of rows in a chunk that this node sends. Each processing step then takes less than a millisecond,
 #: so application threads do not wait long for the GIL.
 CHUNK_ROWS_SENT_MAX: Final = 256
+#: The size at which the source of a bulk copy ends a chunk. With the row that reaches it, most fit into one message.
+COPY_BATCH_BYTES: Final = 896 * 1024
+#: The time that one piece of a message should take to send. Other traffic on a slow link waits about this long for it.
+PIECE_SECONDS: Final = 0.5
+#: The size of the first and the smallest piece, which takes a quarter of a second at 512 kbit/s.
+PIECE_BYTES_MIN: Final = 16 * 1024
+#: The size of the largest piece. HTTP/2 flow control in gRPC admits no more in one round trip.
+PIECE_BYTES_MAX: Final = 1024 * 1024
 #: The number of rows that are passed to a store in one call. It spans several chunks, as each commit costs an fsync.
 ROWS_PER_COMMIT: Final = 2_048
 #: The maximum number of rows in one chunk of row digests, which is 512 KiB at 32 bytes per row.

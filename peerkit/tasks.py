@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -18,3 +19,20 @@ async def shield_quietly(future: asyncio.Future[T]) -> T:
     if not future.done():
         await asyncio.wait([future])
     return future.result()
+
+
+async def run_to_completion(step: Awaitable[object]) -> None:
+    """Run a short step to completion, deferring any cancellation until it has finished.
+
+    Raises:
+        asyncio.CancelledError: The caller was cancelled meanwhile.
+    """
+    task = asyncio.ensure_future(step)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await shield_quietly(task)
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation

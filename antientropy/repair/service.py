@@ -14,7 +14,7 @@ import asyncio
 import time
 import uuid
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from itertools import pairwise
@@ -35,6 +35,7 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX
+from antientropy.repair.bulk_copy import CopyProgress
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.coordinator import RepairCoordinator, RepairedCallback
 from antientropy.repair.history import RepairHistory, fetch_peer_histories, summarize_ranges
@@ -48,6 +49,7 @@ from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, r
 from antientropy.replica.indexed import Replica, in_thread
 from antientropy.stores.base import RowStore
 from peerkit.rpc.admission import require_tls
+from peerkit.rpc.channels import is_cancelling
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
@@ -164,6 +166,7 @@ class RepairService:
         )
         self._repairs: dict[str, RepairCoordinator] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._copy_tasks: set[asyncio.Task[None]] = set()
         self._is_started = False
 
     @cached_property
@@ -199,12 +202,14 @@ class RepairService:
         await self._maintenance.start()
 
     async def stop(self) -> None:
-        """Cancel all repairs and close all sessions and channels. This is idempotent. A restart is not possible."""
+        """Cancel all repairs and copies, and close all channels. This is idempotent. A restart is not possible."""
         self._is_started = False
         for repair_id, task in list(self._tasks.items()):
             self._repairs[repair_id].cancel_reason = "this node was stopped"
             task.cancel()
-        await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), return_exceptions=True)
+        for task in self._copy_tasks:
+            task.cancel()
+        await asyncio.gather(self._maintenance.stop(), *self._tasks.values(), *self._copy_tasks, return_exceptions=True)
         await self.peer_service.stop()
         await self.transport.close()
         for replica in self._replicas.values():
@@ -227,6 +232,11 @@ class RepairService:
     def keyspaces(self) -> tuple[str, ...]:
         """The names of the keyspaces that this service serves."""
         return tuple(self._replicas)
+
+    @property
+    def copy_progress(self) -> CopyProgress:
+        """The numbers of rows that bulk copies have sent or received (``rows_copied``), and will (``rows_pending``)."""
+        return self.peer_service.copy_progress
 
     async def describe(self, keyspace: str) -> ReplicaDescription:
         """Describe this node's replica of a keyspace, waiting for its index to be built if necessary.
@@ -363,6 +373,41 @@ class RepairService:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
             self._unregister(repair)
+
+    async def copy(self, keyspace: str, source_endpoint: str, partitions: Collection[int]) -> None:
+        """Copy whole partitions from another replica in one stream. This is the fast way to fill an empty replica.
+
+        A partition is omitted if this node already has half as many rows in it as the source, and so is a row that the
+        store rejects. Run a repair afterward, which finds the rest. Client writes continue during the copy, but repairs
+        of a partition wait until it has been copied. After a failure, the rows that were already copied are kept.
+
+        Args:
+            keyspace: The name of the keyspace.
+            source_endpoint: The ``host:port`` of another replica of all the partitions.
+            partitions: Numbers from 0 to 255. Partition n has the tokens whose first byte is n.
+
+        Raises:
+            RepairRequestError: The keyspace is unknown, or this node does not share a partition with the source.
+            RangeLeasedError: Another copy holds a partition, or a repair did not release it in time.
+            StaleReplicaError: One of the two replicas has missed a purge. No row was copied.
+            PeerError: The source failed, stalled or violated the protocol.
+            ServiceStoppedError: The service has not been started, or was stopped during the copy.
+            StoreError: The local store failed.
+        """  # noqa: DOC501 - a cancellation is only passed on
+        self._get_replica(keyspace)
+        self._check_started()
+        task = asyncio.create_task(
+            self.peer_service.copy(keyspace, source_endpoint, partitions), name=f"antientropy copy {keyspace}"
+        )
+        self._copy_tasks.add(task)
+        try:
+            await task
+        except asyncio.CancelledError:
+            if is_cancelling():
+                raise
+            raise ServiceStoppedError("the repair service was stopped during the copy") from None
+        finally:
+            self._copy_tasks.discard(task)
 
     async def cancel(self, repair_id: str) -> None:
         """Cancel a running repair and wait for it to stop. Rows that were already streamed are kept.

@@ -763,7 +763,11 @@ Global___SkippedRows: _TypeAlias = SkippedRows  # noqa: Y015
 
 @_typing.final
 class RowColumns(_message.Message):
-    """A chunk of n rows that is smaller than 1 MiB, or a single row whose value has at most 3 MiB."""
+    """A chunk of n rows that is smaller than 1 MiB, or a single row whose value has at most 3 MiB.
+
+    A chunk may be sent in pieces, so that it does not block a slow link. Each piece has the next part of `content`. Only
+    the last one has `columns`, and the others have at least 16 KiB.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -923,6 +927,115 @@ class SendResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SendResponse: _TypeAlias = SendResponse  # noqa: Y015
+
+@_typing.final
+class CopyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RowCountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    ROW_COUNTS_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    receiver: _builtins.str
+    """The endpoint of the caller, which must be a replica of each bucket."""
+    @_builtins.property
+    def row_counts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The requested buckets, with the number of rows that the receiver has in each."""
+
+    @_builtins.property
+    def watermarks(self) -> Global___Watermarks:
+        """The receiver's watermarks for the full range."""
+
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        receiver: _builtins.str = ...,
+        row_counts: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        watermarks: Global___Watermarks | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyspace", b"keyspace", "receiver", b"receiver", "row_counts", b"row_counts", "watermarks", b"watermarks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyRequest: _TypeAlias = CopyRequest  # noqa: Y015
+
+@_typing.final
+class CopyResponse(_message.Message):
+    """The first message has the plan, and all others have rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RowCountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    WATERMARKS_FIELD_NUMBER: _builtins.int
+    ROW_COUNTS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def watermarks(self) -> Global___Watermarks:
+        """The source's watermarks for the full range. If one side is stale, the stream ends after them."""
+
+    @_builtins.property
+    def row_counts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The buckets that will be sent, with the number of rows that the source has in each. The receiver has less than half."""
+
+    @_builtins.property
+    def rows(self) -> Global___RowColumns: ...
+    def __init__(
+        self,
+        *,
+        watermarks: Global___Watermarks | None = ...,
+        row_counts: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        rows: Global___RowColumns | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows", "watermarks", b"watermarks"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["row_counts", b"row_counts", "rows", b"rows", "watermarks", b"watermarks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyResponse: _TypeAlias = CopyResponse  # noqa: Y015
 
 @_typing.final
 class MeasureRequest(_message.Message):

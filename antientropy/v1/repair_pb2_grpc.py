@@ -69,6 +69,11 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.SendRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.SendResponse.FromString,
                 _registered_method=True)
+        self.Copy = channel.unary_stream(
+                '/antientropy.v1.RepairPeerService/Copy',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.CopyRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.CopyResponse.FromString,
+                _registered_method=True)
         self.Measure = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Measure',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.MeasureRequest.SerializeToString,
@@ -149,6 +154,13 @@ class RepairPeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Copy(self, request, context):
+        """Returns all current rows of whole buckets, in token order. It needs no session.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Measure(self, request, context):
         """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them.
         """
@@ -221,6 +233,11 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     servicer.Send,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.SendRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.SendResponse.SerializeToString,
+            ),
+            'Copy': grpc.unary_stream_rpc_method_handler(
+                    servicer.Copy,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.CopyRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.CopyResponse.SerializeToString,
             ),
             'Measure': grpc.unary_unary_rpc_method_handler(
                     servicer.Measure,
@@ -437,6 +454,33 @@ class RepairPeerService(object):
             '/antientropy.v1.RepairPeerService/Send',
             antientropy_dot_v1_dot_repair__pb2.SendRequest.SerializeToString,
             antientropy_dot_v1_dot_repair__pb2.SendResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Copy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Copy',
+            antientropy_dot_v1_dot_repair__pb2.CopyRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.CopyResponse.FromString,
             options,
             channel_credentials,
             insecure,

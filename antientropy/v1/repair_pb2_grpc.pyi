@@ -56,6 +56,8 @@ class RepairPeerServiceStub:
     """Streams rows to the participant, which validates each chunk in full and then applies the rows that win."""
     Send: _grpc.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]
     """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer."""
+    Copy: _grpc.UnaryStreamMultiCallable[_repair_pb2.CopyRequest, _repair_pb2.CopyResponse]
+    """Returns all current rows of whole buckets, in token order. It needs no session."""
     Measure: _grpc.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
     Recall: _grpc.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]
@@ -86,6 +88,8 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Streams rows to the participant, which validates each chunk in full and then applies the rows that win."""
     Send: _aio.UnaryStreamMultiCallable[_repair_pb2.SendRequest, _repair_pb2.SendResponse]  # type: ignore[assignment]
     """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer."""
+    Copy: _aio.UnaryStreamMultiCallable[_repair_pb2.CopyRequest, _repair_pb2.CopyResponse]  # type: ignore[assignment]
+    """Returns all current rows of whole buckets, in token order. It needs no session."""
     Measure: _aio.UnaryUnaryMultiCallable[_repair_pb2.MeasureRequest, _repair_pb2.MeasureResponse]  # type: ignore[assignment]
     """Returns the count and size of the rows at the given tokens, so that a preview does not have to fetch them."""
     Recall: _aio.UnaryUnaryMultiCallable[_repair_pb2.RecallRequest, _repair_pb2.RecallResponse]  # type: ignore[assignment]
@@ -155,6 +159,14 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_repair_pb2.SendResponse], _abc.AsyncIterator[_repair_pb2.SendResponse]]:
         """Makes the participant stream rows directly to a third replica. It reports its progress during a long transfer."""
+
+    @_abc_1.abstractmethod
+    def Copy(
+        self,
+        request: _repair_pb2.CopyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_repair_pb2.CopyResponse], _abc.AsyncIterator[_repair_pb2.CopyResponse]]:
+        """Returns all current rows of whole buckets, in token order. It needs no session."""
 
     @_abc_1.abstractmethod
     def Measure(

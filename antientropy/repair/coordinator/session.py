@@ -51,7 +51,7 @@ from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKi
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import check_not_stale, compute_repair_version
-from peerkit.tasks import shield_quietly
+from peerkit.tasks import run_to_completion
 
 #: The timeout for closing a session on a peer. After a timeout, the peer closes the session when its lease expires.
 CLOSE_TIMEOUT_SECONDS: Final = 2.0
@@ -161,7 +161,7 @@ class RepairSession:
             return await self._run_steps()
         finally:
             # Cancellation must wait for the cleanup. Otherwise, peers would hold the range until their leases expire.
-            await _run_to_completion(self._clean_up(heartbeat_task))
+            await run_to_completion(self._clean_up(heartbeat_task))
 
     async def _clean_up(self, heartbeat_task: asyncio.Task[None]) -> None:
         """Stop the heartbeats, and release the snapshots and leases on this node and on the peers."""
@@ -566,16 +566,3 @@ def _check_not_leased(endpoint: str, result: CompareResult) -> None:
         raise RangeLeasedError(
             f"an overlapping range on {endpoint} is held by a repair that {holder} coordinates", endpoint
         )
-
-
-async def _run_to_completion(cleanup: Coroutine[Any, Any, None]) -> None:
-    """Run a short cleanup coroutine to completion, deferring any cancellation until it has finished."""
-    task = asyncio.create_task(cleanup)
-    cancellation: asyncio.CancelledError | None = None
-    while not task.done():
-        try:
-            await shield_quietly(task)
-        except asyncio.CancelledError as error:
-            cancellation = error
-    if cancellation is not None:
-        raise cancellation

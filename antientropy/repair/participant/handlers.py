@@ -10,6 +10,7 @@ Locate       get sketch symbols, tree hashes or row digests         :class:`RowH
 Measure      count rows for a preview                               :class:`RowHandlers`
 Fetch, Push  stream rows from or to this node                       :class:`RowHandlers`
 Send         stream rows to a third replica                         :class:`RowHandlers`
+Copy         stream whole partitions from this node                 :mod:`antientropy.repair.bulk_copy`
 ===========  =====================================================  =========================================
 
 Store operations run in worker threads. Any request may be duplicated or delayed. A message is validated in full before
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
 from functools import partial
@@ -39,6 +40,7 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
 from antientropy.limits import TOKENS_PER_REQUEST_MAX
+from antientropy.repair.bulk_copy import CopyProgress, CopyReceiver, CopySource
 from antientropy.repair.history import RepairedRange, build_history_response
 from antientropy.repair.membership import Membership
 from antientropy.repair.models import RepairStatistics
@@ -265,6 +267,8 @@ class PeerService:
         )
         self._validator = Validator(self._registry)
         self._row_handlers = RowHandlers(self._registry)
+        self.copy_progress: Final = CopyProgress()
+        self._copy_source = CopySource(self._registry, self.copy_progress)
         self._log_limiter = LogLimiter()
         self.exchange_roster: Callable[[pb.ExchangeRosterRequest], Awaitable[Message]] | None = None
         """The handler for ExchangeRoster requests, which only the members of a sharded cluster have."""
@@ -287,7 +291,7 @@ class PeerService:
         return self._registry.leases.acquire(keyspace, token_range, owner=owner, session_id=session_id, now=now)
 
     def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
-        """Return whether a session, coordinated by any node, is working on a part of ``token_range``."""
+        """Return whether a bulk copy or a session of any coordinator is working on a part of ``token_range``."""
         return self._registry.is_leased(keyspace, token_range)
 
     def renew_lease(self, session_id: int) -> bool:
@@ -297,6 +301,10 @@ class PeerService:
     def release_lease(self, session_id: int) -> None:
         """Release the coordinator's lease."""
         self._registry.leases.release(session_id)
+
+    async def copy(self, keyspace: str, source: str, partitions: Collection[int]) -> None:
+        """Lease ``partitions`` on this node, and copy them from ``source``."""
+        await CopyReceiver(self._registry, self.copy_progress, keyspace, source).run(partitions)
 
     # --- lifecycle ---
 
@@ -345,12 +353,14 @@ class PeerService:
             raise CallError(grpc.StatusCode.UNIMPLEMENTED, f"method {method} is not implemented")
 
     async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
-        """Dispatch a Fetch or Send request to its handler and yield the responses."""
+        """Dispatch a request to its handler and yield the stream of responses."""
         with self._translate_errors(caller):
             stream: AsyncGenerator[Message, None]
             match request:
                 case pb.FetchRequest():
                     stream = self._row_handlers.fetch(request)
+                case pb.CopyRequest():
+                    stream = self._copy_source.send(request)
                 case pb.SendRequest():
                     stream = self._row_handlers.send(request)
                 case _:

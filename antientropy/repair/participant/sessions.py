@@ -9,8 +9,9 @@ one lease period. The coordinator also takes a lease on its own node, so that on
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -21,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig
-from antientropy.core.tokens import TokenRange
+from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range, node_span
 from antientropy.errors import PeerMessageError
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.repair.membership import Membership, find_overlapping, is_covered
@@ -73,6 +74,43 @@ class LeaseTable:
     def __init__(self, lease_seconds: float) -> None:
         self.lease_seconds: Final = lease_seconds
         self._leases: dict[int, Lease] = {}
+        self._copy_leases: dict[tuple[str, int], Lease] = {}
+        """The lease on each partition that a bulk copy is receiving, by keyspace and partition."""
+
+    def acquire_partitions(self, keyspace: str, partitions: Collection[int], owner: str) -> bool:
+        """Lease partitions for a bulk copy.
+
+        No new session can lease them, but open ones continue. The copy runs in this process, so the leases cannot be
+        left behind. They never expire, and no session takes them over.
+
+        Returns:
+            False if another copy holds one of the partitions, in which case none was leased.
+        """
+        if any((keyspace, partition) in self._copy_leases for partition in partitions):
+            return False
+        for partition in partitions:
+            token_range = node_range(BUCKET_LEVEL, partition)
+            self._copy_leases[keyspace, partition] = Lease(keyspace, token_range, owner, 0, math.inf, math.inf)
+        return True
+
+    def release_partitions(self, keyspace: str, partitions: Collection[int]) -> None:
+        """Release partitions that a bulk copy has leased."""
+        for partition in partitions:
+            del self._copy_leases[keyspace, partition]
+
+    def find_session(self, keyspace: str, partitions: Collection[int], now: float) -> Lease | None:
+        """Return the unexpired lease of a session that overlaps one of ``partitions``, if there is one."""
+        for lease in self._leases.values():
+            first, last = node_span(lease.token_range, BUCKET_LEVEL)
+            is_overlapping = any(first <= partition <= last for partition in partitions)
+            if lease.keyspace == keyspace and lease.expires_at > now and is_overlapping:
+                return lease
+        return None
+
+    def _find_copy(self, keyspace: str, token_range: TokenRange) -> Lease | None:
+        first, last = node_span(token_range, BUCKET_LEVEL)
+        leases = (self._copy_leases.get((keyspace, partition)) for partition in range(first, last + 1))
+        return next(filter(None, leases), None)
 
     def acquire(
         self, keyspace: str, token_range: TokenRange, *, owner: str, session_id: int, now: float
@@ -89,6 +127,8 @@ class LeaseTable:
             other_id: other_lease for other_id, other_lease in self._leases.items() if other_lease.expires_at > now
         }
         existing_lease = self._leases.get(session_id)
+        if existing_lease is None and (copy_lease := self._find_copy(keyspace, token_range)) is not None:
+            return copy_lease
         renewable_until = now + LEASE_AGE_SECONDS_MAX if existing_lease is None else existing_lease.renewable_until
         lease = Lease(
             keyspace, token_range, owner, session_id, min(now + self.lease_seconds, renewable_until), renewable_until
@@ -124,8 +164,8 @@ class LeaseTable:
         self._leases.pop(session_id, None)
 
     def is_leased(self, keyspace: str, token_range: TokenRange, now: float) -> bool:
-        """Return whether any session has an unexpired lease on a part of ``token_range``."""
-        return any(
+        """Return whether a session or a bulk copy has an unexpired lease on a part of ``token_range``."""
+        return self._find_copy(keyspace, token_range) is not None or any(
             lease.keyspace == keyspace and lease.expires_at > now and lease.token_range.intersection(token_range)
             for lease in self._leases.values()
         )
@@ -219,7 +259,7 @@ class SessionRegistry:
         return is_covered(token_range, local_ranges)
 
     def is_leased(self, keyspace: str, token_range: TokenRange) -> bool:
-        """Return whether a session, coordinated by any node, is working on a part of ``token_range``."""
+        """Return whether a bulk copy or a session of any coordinator is working on a part of ``token_range``."""
         return self.leases.is_leased(keyspace, token_range, _now())
 
     def check_not_in_future(self, version: int) -> None:

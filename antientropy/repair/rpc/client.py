@@ -558,18 +558,28 @@ class PeerClient:
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Translate failed calls and invalid messages into :class:`PeerError` and its subclasses."""
+        """Translate errors as :func:`translate_errors` does, and remember that a lost session is closed."""
         try:
-            yield
-        except CallError as error:
-            if error.code in _RETRYABLE_STATUS_CODES:
-                raise _RetryableError(self.endpoint, _describe_call_error(error)) from error
-            if error.code is grpc.StatusCode.ABORTED:
-                self._is_open = self._needs_close = False
-                raise SessionLostError(self.endpoint, f"lost the session: {error.detail}") from error
-            raise PeerError(self.endpoint, _describe_call_error(error)) from error
-        except PeerMessageError as error:
-            raise PeerError(self.endpoint, f"violated the protocol: {error}") from error
+            with translate_errors(self.endpoint):
+                yield
+        except SessionLostError:
+            self._is_open = self._needs_close = False
+            raise
+
+
+@contextmanager
+def translate_errors(endpoint: str) -> Iterator[None]:
+    """Translate failed calls to ``endpoint`` and its invalid messages into :class:`PeerError` and its subclasses."""
+    try:
+        yield
+    except CallError as error:
+        if error.code in _RETRYABLE_STATUS_CODES:
+            raise _RetryableError(endpoint, _describe_call_error(error)) from error
+        if error.code is grpc.StatusCode.ABORTED:
+            raise SessionLostError(endpoint, f"lost the session: {error.detail}") from error
+        raise PeerError(endpoint, _describe_call_error(error)) from error
+    except PeerMessageError as error:
+        raise PeerError(endpoint, f"violated the protocol: {error}") from error
 
 
 def _describe_call_error(error: CallError) -> str:

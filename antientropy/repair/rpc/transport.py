@@ -67,6 +67,7 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
             Method("Fetch", MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
             Method("Push", MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
             Method("Send", MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
+            Method("Copy", MethodKind.RESPONSE_STREAM, pb.CopyRequest, pb.CopyResponse),
             Method("Measure", MethodKind.UNARY, pb.MeasureRequest, pb.MeasureResponse),
             Method("Recall", MethodKind.UNARY, pb.RecallRequest, pb.RecallResponse),
             Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
