@@ -17,8 +17,7 @@ from importlib import import_module
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this package.
 if TYPE_CHECKING:
     from antientropy.cluster.handoff import HandoffStatus
-    from antientropy.cluster.node import ReplicaNode
-    from antientropy.cluster.sharded import ShardedNode
+    from antientropy.cluster.node import ShardedNode
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import token_of
     from antientropy.core.modes import RepairMode
@@ -29,12 +28,11 @@ if TYPE_CHECKING:
         AntiEntropyError,
         ClusterError,
         ConfigError,
-        ReadRejectedError,
         RepairError,
+        RequestError,
         RowRejectedError,
         StoreError,
         StoreFullError,
-        WriteRejectedError,
     )
     from antientropy.limits import VALUE_BYTES_MAX
     from antientropy.repair.admin import RepairAdmin
@@ -58,7 +56,6 @@ __all__ = [
     "LmdbRowStore",
     "Membership",
     "MemoryRowStore",
-    "ReadRejectedError",
     "RepairAdmin",
     "RepairConfig",
     "RepairError",
@@ -69,8 +66,8 @@ __all__ = [
     "RepairState",
     "RepairStatistics",
     "RepairUpdate",
-    "ReplicaNode",
     "ReplicatedRange",
+    "RequestError",
     "Row",
     "RowHeader",
     "RowReader",
@@ -83,7 +80,6 @@ __all__ = [
     "StoreFullError",
     "StoreTransaction",
     "TokenRange",
-    "WriteRejectedError",
     "check_row",
     "listen",
     "new_server",
@@ -93,8 +89,7 @@ __all__ = [
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES_BY_MODULE = {
     ".cluster.handoff": "HandoffStatus",
-    ".cluster.node": "ReplicaNode",
-    ".cluster.sharded": "ShardedNode",
+    ".cluster.node": "ShardedNode",
     ".config": "RepairConfig",
     ".core.hashing": "token_of",
     ".core.modes": "RepairMode",

@@ -1,16 +1,18 @@
-"""Converts rosters to and from protobuf. A roster from a peer or from the store is accepted in full or not at all."""
+"""Converts rosters and rows to and from protobuf. A message is accepted in full or not at all."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster
-from antientropy.errors import PeerMessageError
-from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICAS_MAX, RING_MEMBERS_MAX
+from antientropy.core.rows import Row
+from antientropy.errors import PeerMessageError, RowRejectedError
+from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICATION_FACTOR_MAX, RING_MEMBERS_MAX, ROWS_PER_OPERATION_MAX
 from antientropy.repair.rpc.codec import ENDPOINT_BYTES_MAX
+from antientropy.stores.base import check_row
 from antientropy.v1 import repair_pb2 as pb
 
 #: The maximum length of a host ID or a placement key, which are UUIDs.
@@ -47,7 +49,12 @@ def decode_partitions(data: bytes) -> frozenset[int]:
 
 def encode_roster(roster: Roster) -> pb.Roster:
     """Encode a roster. Equal rosters have equal encodings."""
-    message = pb.Roster(created_at=roster.created_at, removed=roster.removed)
+    message = pb.Roster(
+        created_at=roster.created_at,
+        removed=roster.removed,
+        replication_factor=roster.replication_factor,
+        factor_sequence=roster.factor_sequence,
+    )
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
         message.members.add(
@@ -69,7 +76,11 @@ def decode_roster(message: pb.Roster) -> Roster:
         raise PeerMessageError("invalid roster: a host ID appears twice")
     for host_id in message.removed:
         _check_length("host ID", host_id, 1, _ID_BYTES_MAX)
-    roster = Roster(message.created_at, members, dict(message.removed))
+    _check_factor(message.replication_factor)
+    if message.factor_sequence > _COUNTER_MAX:
+        raise PeerMessageError("invalid roster: the number of changes to its replication factor is out of range")
+    removed = dict(message.removed)
+    roster = Roster(message.created_at, members, removed, message.replication_factor, message.factor_sequence)
     check_size(roster)
     return roster
 
@@ -96,10 +107,7 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
     states = entry.partitions.hex().encode().translate(_DIGIT_VALUES)
     if len(states) != PARTITIONS or states.translate(None, _VALID_STATES):
         raise PeerMessageError(f"invalid roster: the partition states of {entry.host_id} are malformed")
-    if not 1 <= entry.replication_factor <= REPLICAS_MAX:
-        raise PeerMessageError(
-            f"invalid replication factor: expected 1 to {REPLICAS_MAX}, got {entry.replication_factor}"
-        )
+    _check_factor(entry.replication_factor)
     if max(entry.joined, entry.generation, entry.sequence) > _COUNTER_MAX:
         raise PeerMessageError(f"invalid roster: the version of {entry.host_id} is out of range")
     sources = decode_partitions(entry.sources)
@@ -107,6 +115,39 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
         raise PeerMessageError(f"invalid roster: {entry.host_id} is a source of a partition that it does not hold")
     fields = {name: getattr(entry, name) for name in _COPIED_FIELDS}
     return Member(partitions=states, sources=sources, **fields)
+
+
+def _check_factor(factor: int) -> None:
+    if not 1 <= factor <= REPLICATION_FACTOR_MAX:
+        raise PeerMessageError(f"invalid replication factor: expected 1 to {REPLICATION_FACTOR_MAX}, got {factor}")
+
+
+def encode_rows(rows: Sequence[Row]) -> pb.Rows:
+    """Encode the rows of a client request."""
+    return pb.Rows(
+        keys=[row.key for row in rows],
+        versions=[row.version for row in rows],
+        values=[row.value for row in rows],
+        deleted=[row.deleted for row in rows],
+    )
+
+
+def decode_rows(message: pb.Rows) -> list[Row]:
+    """Return the rows that a message describes, after validating them.
+
+    Raises:
+        PeerMessageError: The message is malformed, or a row exceeds a limit.
+    """
+    count = len(message.keys)
+    if not count == len(message.versions) == len(message.values) == len(message.deleted) <= ROWS_PER_OPERATION_MAX:
+        raise PeerMessageError(f"invalid rows: expected columns of one length, at most {ROWS_PER_OPERATION_MAX}")
+    rows = list(map(Row, message.keys, message.versions, message.values, message.deleted))
+    try:
+        for row in rows:
+            check_row(row)
+    except RowRejectedError as error:
+        raise PeerMessageError(str(error)) from None
+    return rows
 
 
 def _check_length(name: str, text: str, bytes_min: int, bytes_max: int) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -20,6 +21,7 @@ import grpc
 from antientropy.cluster import codec
 from antientropy.cluster.ring import DIGEST_KEY, GONE_STATUSES, Ring
 from antientropy.core.placement import PARTITIONS
+from antientropy.core.quorum import count_majority
 from antientropy.core.roster import Member, PartitionState, Roster
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
@@ -37,12 +39,15 @@ logger = get_logger(__name__)
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
 _TIMEOUT_SECONDS: Final = 5.0
+_BLOCKER_CHARACTERS_MAX: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
     """The reply of a peer that has saved this member's entry."""
 
+    roster: Roster
+    """The peer's roster."""
     member: Member
     """The peer's own entry."""
     watermarks: Watermarks | None
@@ -72,6 +77,16 @@ class RosterExchange:
         self._log_limiter = LogLimiter()
         self._rivals: dict[str, str] = {}
         """The endpoint of each removed member that has itself removed this one, by host ID."""
+        self._other_factors: dict[str, int] = {}
+        """The replication factor of each new node that disagrees with this one about it, by host ID."""
+        self._lagging_peers: set[str] = set()
+        """The members that were down or have failed a write, and have not been notified of that yet."""
+        self.missed_writes_at = -math.inf
+        """The time on the event loop's clock at which a peer last reported that this member has missed writes."""
+        self.blocker = ""
+        """The reason why this member's own handoff is stuck. It is sent with every exchange."""
+        self.peer_blockers: dict[str, str] = {}
+        """The last ``blocker`` of each peer, by host ID."""
         self.creation_blocker = "the node has just started"
         """The reason why the cluster has not been created yet. It is meaningless once it has been."""
 
@@ -100,8 +115,12 @@ class RosterExchange:
         if (request.keyspace, request.host_id) != (self._keyspace, ring.host_id):
             raise CallError(grpc.StatusCode.NOT_FOUND, f"this node is {ring.host_id} and serves {self._keyspace!r}")
         recreated = codec.decode_partitions(request.recreated)
-        if await self._merge_from(request.caller, codec.decode_roster(request.roster)) and recreated:
-            await ring.accept_loss(recreated)
+        if await self._merge_from(request.caller, codec.decode_roster(request.roster)):
+            self.peer_blockers[request.caller] = request.blocker[:_BLOCKER_CHARACTERS_MAX]
+            if request.has_missed_writes:
+                self.missed_writes_at = asyncio.get_running_loop().time()
+            if recreated:
+                await ring.accept_loss(recreated)
         response = pb.ExchangeRosterResponse(roster=codec.encode_roster(ring.roster))
         if request.with_watermarks:
             # Dropping a partition leaves its watermarks, so they are valid even if the state changes meanwhile.
@@ -114,7 +133,7 @@ class RosterExchange:
         return response
 
     async def _merge_from(self, host_id: str, roster: Roster) -> bool:
-        """Return True after merging the roster of the peer ``host_id``, or False if it or this member is removed.
+        """Return True after merging the roster of the peer ``host_id``, or False if the two do not belong together.
 
         Raises:
             PeerMessageError: The roster lacks the peer's own entry.
@@ -125,6 +144,11 @@ class RosterExchange:
         if self._ring.is_removed or self._ring.roster.is_removed(roster.members[host_id]):
             if not self._ring.is_removed and roster.is_removed(self._ring.member):
                 self._rivals[host_id] = roster.members[host_id].endpoint
+            return False
+        self._other_factors.pop(host_id, None)
+        if not await self._ring.agree_on_factor(roster):
+            if not roster.created_at:
+                self._other_factors[host_id] = roster.replication_factor
             return False
         await self._ring.merge(roster)
         return True
@@ -191,6 +215,7 @@ class RosterExchange:
             host_id=host_id,
             caller=ring.host_id,
             roster=codec.encode_roster(ring.roster),
+            blocker=self.blocker[:_BLOCKER_CHARACTERS_MAX],
         )
         request.MergeFrom(template)
         response = await self._service.transport.connect(endpoint).unary("ExchangeRoster", request, _TIMEOUT_SECONDS)
@@ -206,7 +231,7 @@ class RosterExchange:
         saved_entry = roster.members.get(ring.host_id)
         if saved_entry is None or saved_entry not in (sent_entry, ring.member):
             return None
-        return Reply(roster.members[host_id], Watermarks(*columns) if columns else None)
+        return Reply(roster, roster.members[host_id], Watermarks(*columns) if columns else None)
 
     # --- gossip ---
 
@@ -237,11 +262,32 @@ class RosterExchange:
             await ring.update(self._create_cluster)
         await self._publish()
 
+    async def notify_lagging_peers(self) -> None:
+        """Report to each member that is up again, or has failed a write, that it should catch up.
+
+        A member cannot find that out by itself. After a pause, for example, its peers still seem to be up.
+
+        Raises:
+            StoreError: The roster could not be saved.
+        """
+        members, live_members = self._ring.roster.members, self._ring.find_live_members()
+        peers = {host_id: members[host_id].endpoint for host_id in sorted(self._lagging_peers & live_members)}
+        self._lagging_peers = members.keys() - live_members
+        replies = await self._exchange_all(peers, pb.ExchangeRosterRequest(has_missed_writes=True))
+        self._lagging_peers |= peers.keys() - replies.keys()
+
+    def record_missed_write(self, host_id: str) -> None:
+        """Have the member ``host_id``, which may be this one, catch up on a write that it did not store."""
+        if host_id == self._ring.host_id:
+            self.missed_writes_at = asyncio.get_running_loop().time()
+        else:
+            self._lagging_peers.add(host_id)
+
     def _find_removals(self, views: Iterable[EndpointView]) -> Roster:
         """Return the removals of the other members that have left, been removed or been replaced.
 
-        Gossip knows nothing about rows. A member that has the only complete copy of a partition therefore stays in the
-        roster, until it has returned and handed the partition off, or until an operator forces its removal.
+        Gossip knows nothing about rows. A member that may have the only copy of an acknowledged row therefore stays
+        in the roster, until it has returned and handed its partitions off, or until an operator forces its removal.
         """
         ring, removals = self._ring, Roster()
         for view in views:
@@ -251,7 +297,7 @@ class RosterExchange:
                 if member is None or host_id == ring.host_id or member.joined > generation:
                     continue
                 roster = ring.roster.merge(removals)
-                if host_id in roster.members and not roster.find_sole_sources(host_id):
+                if host_id in roster.members and not roster.find_endangered_partitions(host_id):
                     removals = removals.merge(Roster(removed={host_id: generation}))
         return removals
 
@@ -281,12 +327,19 @@ class RosterExchange:
         A node that has lost its store and cannot reach the others must not answer reads from an empty cluster.
         """
         ring, gossiper = self._ring, self._gossiper
-        if ring.member.is_leaving:
-            return "this node is leaving"
-        if len(roster.staying_members) < roster.replication_factor:
-            count = len(roster.staying_members)
-            return f"waiting for {roster.replication_factor} nodes to join; the roster lists {count} so far"
+        if ring.member.is_leaving or ring.rejection:
+            return ring.rejection or "this node is leaving"
         for view in gossiper.members():
+            if (factor := self._other_factors.get(view.host_id or "")) and view.alive:
+                return (
+                    f"{view.endpoint} has replication factor {factor}, and this node has {roster.replication_factor}; "
+                    "restart one of them with the other's"
+                )
+        if len(roster.staying_members) < (required := count_majority(roster.replication_factor)):
+            return f"waiting for {required} nodes to join; the roster lists {len(roster.staying_members)} so far"
+        for view in gossiper.members():
+            if view.host_id in self._other_factors:
+                continue
             may_have_rows = (
                 view.get(DIGEST_KEY) is not None or view.host_id in roster.members or not view.states_version
             )

@@ -18,6 +18,7 @@ import xxhash
 from google.protobuf.message import DecodeError
 
 from antientropy.cluster import codec
+from antientropy.cluster.backups import CommitMarker
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.roster import (
     HOLDING_STATES,
@@ -37,7 +38,10 @@ from antientropy.stores.base import RowStore
 from antientropy.stores.enforcement import CLOSED_BUCKETS_KEY
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper, Status
+from peerkit.logs import get_logger
 from peerkit.tasks import shield_quietly
+
+logger = get_logger(__name__)
 
 #: The gossip key under which a member publishes the digest of its roster.
 DIGEST_KEY: Final = "antientropy.roster"
@@ -50,6 +54,8 @@ REMOVED_MESSAGE: Final = (
     "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
     "an empty store and an empty data directory"
 )
+#: The replication factor of a new cluster whose nodes are not configured with one.
+DEFAULT_FACTOR: Final = 3
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
@@ -68,9 +74,13 @@ class Ring:
         gossiper: The source of this member's identity and of liveness.
         store: The store that holds the rows and the roster.
         executor: The executor for writes to the store's metadata.
+        configured_factor: The replication factor that the cluster must have, or None to accept any.
     """
 
-    def __init__(self, gossiper: AsyncGossiper, store: RowStore, executor: Executor) -> None:
+    def __init__(
+        self, gossiper: AsyncGossiper, store: RowStore, executor: Executor, configured_factor: int | None
+    ) -> None:
+        self._configured_factor = configured_factor
         self._gossiper = gossiper
         self._store = store
         self._executor = executor
@@ -88,16 +98,26 @@ class Ring:
         """A hash of the roster, by which members notice that theirs differ."""
         self.change_counts: Final = [0] * PARTITIONS
         """The number of changes to the local state of each partition. A repair counts only if it has not changed."""
+        self.is_joining = True
+        """True from the start, and after finding that rows are missing, until the owned partitions are complete."""
+        self.rejection = ""
+        """The reason why this node cannot join the cluster that it has found, or an empty string."""
+        self.marker: Final = CommitMarker(gossiper, store)
 
-    async def open(self, replication_factor: int) -> None:
+    async def open(self) -> None:
         """Load the roster, and bring this member's entry up to date. The gossiper must have started.
 
         Raises:
-            ClusterError: The store belongs to another member, has rows but no roster, or has been removed.
+            ClusterError: The store belongs to another member, has rows but no roster, or has been removed, or the
+                cluster has another replication factor than the configured one.
             StoreError: The store cannot be read or written.
         """
         config, info = self._gossiper.config, self._gossiper.info()
         roster = await in_thread(self._executor, self._load, info.host_id)
+        if not roster.created_at:
+            roster = replace(roster, replication_factor=self._configured_factor or DEFAULT_FACTOR)
+        elif self._configured_factor not in {None, roster.replication_factor}:
+            raise ClusterError(self._describe_rejection(roster))
         member = roster.members.get(info.host_id)
         if member is not None and roster.is_removed(member) and any(member.partitions):
             raise ClusterError(REMOVED_MESSAGE)
@@ -110,20 +130,35 @@ class Ring:
                 host_id=info.host_id,
                 endpoint=info.endpoint,
                 placement_key=predecessors[-1].host_id if predecessors else "",
-                replication_factor=replication_factor,
+                replication_factor=roster.replication_factor,
                 joined=info.generation,
                 generation=info.generation,
             )
+        elif any(member.partitions) and await in_thread(self._executor, self.marker.is_store_behind, member.generation):
+            logger.warning("the store may be a backup, so it serves no reads until it has been repaired with its peers")
+            member = member.with_nothing_complete()
         member = replace(
             member,
             endpoint=info.endpoint,
             datacenter=info.datacenter,
             rack=info.rack,
-            replication_factor=replication_factor,
+            replication_factor=member.replication_factor if roster.created_at else roster.replication_factor,
             generation=info.generation,
             sequence=member.sequence + 1,
         )
         await self._commit(roster.with_member(member), info.host_id)
+
+    def _describe_rejection(self, cluster: Roster) -> str:
+        factor, own_factor = cluster.replication_factor, self._configured_factor
+        if own_factor is None:
+            return (
+                f"the cluster has replication factor {factor}, but this node belongs to a later cluster of the same "
+                "name that has another one; save its rows, and start it with an empty store"
+            )
+        return (
+            f"the cluster has replication factor {factor}, but this node is configured with {own_factor}; remove its "
+            f"replication_factor or set it to {factor}, and use nodetool setreplicationfactor to change the cluster"
+        )
 
     def _load(self, host_id: str) -> Roster:
         owner, data = self._store.read_metadata(HOST_ID_KEY), self._store.read_metadata(ROSTER_KEY)
@@ -168,6 +203,10 @@ class Ring:
         member = self.roster.members.get(host_id)
         view = None if member is None else self._gossiper.member(member.endpoint)
         return view is not None and view.alive and view.host_id == host_id
+
+    def find_live_members(self) -> set[str]:
+        """Return the host IDs of the members that are up, including this one."""
+        return set(filter(self.is_member_alive, self.roster.members))
 
     async def wait_for_change(self, timeout_seconds: float) -> None:
         """Return when the roster changes or :meth:`notify` is called, but after ``timeout_seconds`` at the latest."""
@@ -239,10 +278,43 @@ class Ring:
             merged, may_lack_rows = merge_peer_roster(roster, self.host_id, other)
             codec.check_size(merged)
             if may_lack_rows:
+                self.is_joining = True
                 self.change_counts[:] = [count + 1 for count in self.change_counts]
             return merged
 
         await self.update(change)
+
+    async def agree_on_factor(self, other: Roster) -> bool:
+        """Return True if ``other`` may be merged, after adopting its replication factor if this member is new.
+
+        A node with the wrong factor must never enter the roster, where it would own partitions even after it stopped.
+        """
+        roster = self.roster
+        if other.replication_factor == roster.replication_factor or 0 < roster.created_at == other.created_at:
+            return True
+        if other.seniority <= roster.seniority:
+            return False
+        if roster.created_at or self._configured_factor is not None:
+            self.rejection = self._describe_rejection(other)
+            self.notify()
+            return False
+
+        def adopt(current: Roster) -> Roster:
+            if current.created_at:
+                return current
+            # The other new nodes that this one has met are left out, because they may insist on their factor.
+            member = replace(
+                self.member, replication_factor=other.replication_factor, sequence=self.member.sequence + 1
+            )
+            return Roster(members={self.host_id: member}, replication_factor=other.replication_factor)
+
+        await self.update(adopt)
+        return True
+
+    async def wait_saved(self) -> None:
+        """Wait until the change that is being saved, if there is one, has taken effect."""
+        async with self._lock:
+            return
 
     async def _commit(self, roster: Roster, host_id: str) -> None:
         member = roster.members[host_id]
@@ -254,6 +326,8 @@ class Ring:
             self._write_open_partitions(is_open if was_open is None else is_open & was_open)
             self._store.write_metadata(ROSTER_KEY, data)
             self._write_open_partitions(is_open)
+            # This comes last, so that a backup is recognized again until its saved roster says what it lacks.
+            self.marker.start_generation(member.generation)
 
         try:
             await in_thread(self._executor, save)

@@ -19,11 +19,16 @@ These invariants hold:
    it has inherited their watermarks. Only the creation of the cluster, or an operator, makes a first holder.
 4. The replicas of a partition are all members whose state is not NONE. A repair is *full* if all of them participated
    and saw the same replicas.
-5. FILLING becomes COMPLETE only through a full repair that started in that state, and in which a *source* participated.
-   A source is a holder that has been COMPLETE since it enrolled, and has missed no purge. A partition without a source
+5. FILLING becomes COMPLETE only through a repair that started in that state, either with a read quorum
+   (:mod:`antientropy.core.quorum`), or, if too few members are complete, with all replicas including a *source*. A
+   source is a holder that has been COMPLETE since it enrolled, and has missed no purge. A partition without a source
    is *lost*, whatever rows its holders have, until an operator accepts the loss.
 6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
    owner participated and reported afterward that it is COMPLETE.
+7. The replication factor belongs to the cluster. After an operator has changed it, each member adopts it once all
+   owners of its partitions are complete and it has repaired them with a read quorum. Until all members have, placement
+   follows the higher factor and quorums the lower one. A higher factor therefore never needs copies that do not exist
+   yet, and a lower one drops no copy before the remaining ones have every acknowledged row.
 
 Why a full repair includes every holder
 ---------------------------------------
@@ -62,6 +67,7 @@ from functools import cached_property
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
+from antientropy.core.quorum import View
 from antientropy.limits import REMOVED_MEMBERS_MAX
 
 #: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
@@ -100,7 +106,7 @@ class Member:
     placement_key: str = ""
     """The key that ranks the member for each partition, if it is not ``host_id``."""
     replication_factor: int
-    """The replication factor with which the member is configured."""
+    """The replication factor that the member has adopted. It lags behind that of the cluster during a change."""
     is_leaving: bool = False
     joined: int
     """The gossip generation in which the member's store joined. A removal applies to the stores that joined before."""
@@ -139,6 +145,10 @@ class Member:
         sources.update(partition for partition, state in states.items() if state == PartitionState.COMPLETE)
         return replace(self, partitions=bytes(partitions), sources=frozenset(sources))
 
+    def with_nothing_complete(self) -> Member:
+        """Return a copy that fills its partitions again, because it may lack rows. It remains a source of them."""
+        return self.with_states(dict.fromkeys(self.find_partitions(PartitionState.COMPLETE), PartitionState.FILLING))
+
     def without_sources(self, partitions: Collection[int]) -> Member:
         """Return a copy in which ``partitions`` are neither complete nor able to complete another member."""
         complete = set(self.find_partitions(PartitionState.COMPLETE)).intersection(partitions)
@@ -156,6 +166,10 @@ class Roster:
     """The members by host ID."""
     removed: Mapping[str, int] = field(default_factory=dict)
     """The highest removed generation of each removed host ID."""
+    replication_factor: int = 0
+    """The number of copies of each row. Until the cluster has been created, it is what this member proposes."""
+    factor_sequence: int = 0
+    """The number of times that the replication factor has been changed."""
 
     def is_removed(self, member: Member) -> bool:
         """Return True if the store that ``member`` describes has been removed from the cluster."""
@@ -167,8 +181,15 @@ class Roster:
         removed = dict(sorted(dict(removals).items(), key=lambda item: (item[1], item[0]))[-REMOVED_MEMBERS_MAX:])
         entries = sorted([*self.members.values(), *other.members.values()], key=lambda member: member.version)
         members = {member.host_id: member for member in entries if member.joined > removed.get(member.host_id, -1)}
-        created_at = min(filter(None, (self.created_at, other.created_at)), default=0)
-        return Roster(created_at, members, removed)
+        ruling = max(
+            self, other, key=lambda roster: (roster.seniority, roster.factor_sequence, roster.replication_factor)
+        )
+        return replace(ruling, members=members, removed=removed)
+
+    @property
+    def seniority(self) -> tuple[bool, int]:
+        """The precedence of this roster's cluster over another one of the same name. The older cluster wins."""
+        return bool(self.created_at), -self.created_at
 
     def with_member(self, member: Member) -> Roster:
         """Return a copy with ``member`` as the entry for its host ID."""
@@ -179,10 +200,15 @@ class Roster:
         """The members that may own partitions, whether they are up or down."""
         return tuple(member for member in self.members.values() if not member.is_leaving)
 
+    @cached_property
+    def factors(self) -> frozenset[int]:
+        """The replication factor of the cluster, and any earlier one that a member has not given up yet."""
+        return frozenset({self.replication_factor, *(member.replication_factor for member in self.members.values())})
+
     @property
-    def replication_factor(self) -> int:
-        """The highest replication factor of any member, so that copies are dropped only once all members agree."""
-        return max((member.replication_factor for member in self.staying_members), default=0)
+    def is_changing_factor(self) -> bool:
+        """True until all members have adopted the replication factor."""
+        return len(self.factors) > 1
 
     @cached_property
     def owners(self) -> tuple[tuple[str, ...], ...]:
@@ -191,7 +217,22 @@ class Roster:
             Candidate(member.host_id, member.placement_key or member.host_id, (member.datacenter, member.rack))
             for member in self.staying_members
         )
-        return assign_owners(candidates, self.replication_factor)
+        return assign_owners(candidates, max(self.factors))
+
+    @cached_property
+    def views(self) -> tuple[View, ...]:
+        """The view of each partition, from which its quorums follow."""
+        members = [member for member in self.members.values() if not self.is_removed(member)]
+        columns = [member.partitions for member in members] or [bytes(PARTITIONS)]
+        patterns = list(zip(*columns, strict=True))
+        # Many partitions have the same states on all members, and share one view.
+        views = {}
+        for pattern in set(patterns):
+            states = list(zip(members, pattern, strict=False))
+            generations = {member.host_id: member.generation for member, state in states if state in WRITABLE_STATES}
+            complete = [member.host_id for member, state in states if state == PartitionState.COMPLETE]
+            views[pattern] = View.build(min(self.factors), generations, complete)
+        return tuple(views[pattern] for pattern in patterns)
 
     @cached_property
     def endpoints(self) -> Mapping[str, str]:
@@ -217,15 +258,13 @@ class Roster:
         lost = set(range(PARTITIONS)).difference(*(member.sources for member in self.members.values()))
         return sorted(lost) if self.created_at else []
 
-    def find_sole_sources(self, host_id: str) -> frozenset[int]:
-        """Return the partitions that could lose rows if the member ``host_id`` were removed."""
-        # A source that is filling again has missed writes, for example because it was restored from a backup.
-        others = (
-            member.sources.difference(member.find_partitions(PartitionState.FILLING))
-            for member in self.members.values()
-            if member.host_id != host_id
-        )
-        return self.members[host_id].sources.difference(*others)
+    def find_endangered_partitions(self, host_id: str) -> list[int]:
+        """Return the partitions that could lose acknowledged rows if the member ``host_id`` were removed."""
+        return [
+            partition
+            for partition in sorted(self.members[host_id].sources)
+            if len(self.views[partition].complete - {host_id}) <= self.views[partition].missing_max
+        ]
 
     def are_owners_complete(self, partition: int) -> bool:
         """Return True if ``partition`` has owners, and all of them are known to be complete."""
@@ -248,7 +287,7 @@ def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Rost
     is_rolled_back = remembered != local and not merged.is_removed(local)
     if not (is_rolled_back or merged.created_at < roster.created_at):
         return merged.with_member(local), False
-    local = local.with_states(dict.fromkeys(local.find_partitions(PartitionState.COMPLETE), PartitionState.FILLING))
+    local = local.with_nothing_complete()
     if merged.created_at < roster.created_at:
         local = replace(local, sources=frozenset())
     if is_rolled_back:
@@ -289,7 +328,7 @@ def find_sponsors(roster: Roster, partition: int, replies: Iterable[Member]) -> 
 
 
 def find_pending_partitions(roster: Roster, host_id: str) -> list[int]:
-    """Return the partitions for which the member ``host_id`` needs a full repair in order to make progress."""
+    """Return the partitions that the member ``host_id`` must repair in order to complete or to release them."""
     lost = set(roster.find_lost_partitions())
     return [
         partition
@@ -299,35 +338,66 @@ def find_pending_partitions(roster: Roster, host_id: str) -> list[int]:
     ]
 
 
-def can_complete(before: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
-    """Return True if a member that was filling ``partition`` throughout a full repair has all of its rows.
+def choose_participants(roster: Roster, host_id: str, partition: int, available: Collection[str]) -> set[str]:
+    """Return the members with which ``host_id`` repairs a partition, including itself, or nothing if too few are up.
 
     Args:
-        before: The roster when the repair started.
+        roster: The roster of the member ``host_id``.
+        host_id: The member that is filling or draining the partition, or is catching up on it.
+        partition: The partition to repair.
+        available: The members that may participate, including ``host_id``.
+    """
+    view, state = roster.views[partition], roster.members[host_id].partitions[partition]
+    # Other newcomers are left out, because a repair would send them the rows that they are copying in bulk.
+    if state != PartitionState.DRAINING and view.is_read_quorum(available):
+        return {host_id, *view.complete.intersection(available)}
+    replicas = set(roster.find_members(partition, LISTED_STATES))
+    return replicas if replicas.issubset(available) else set()
+
+
+def can_complete(before: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
+    """Return True if a member that has repaired ``partition`` with ``participants`` has every acknowledged row of it.
+
+    Args:
+        before: The roster when the repair started. Each participant had confirmed the same view of the partition.
         partition: The partition that was repaired.
         participants: The host IDs of the participants of the repair.
         replies: The entries that members have reported about themselves after the repair, including the local one.
     """
-    return any(
-        (earlier := before.members.get(member.host_id)) is not None
-        and member.host_id in participants
-        and earlier.joined == member.joined
-        and partition in earlier.sources
-        and partition in member.sources
+    # A member that has restarted may have participated with an empty store or a backup.
+    sources = {
+        member.host_id
         for member in replies
-    )
+        if member.host_id in participants
+        and (earlier := before.members.get(member.host_id)) is not None
+        and earlier.generation == member.generation
+        and partition in earlier.sources & member.sources
+    }
+    is_full = set(before.find_members(partition, LISTED_STATES)).issubset(participants)
+    return before.views[partition].is_read_quorum(sources) or (is_full and bool(sources))
 
 
-def can_release(roster: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
-    """Return True if a draining member may drop ``partition`` after a full repair that started while it was draining.
+def can_adopt_factor(roster: Roster, host_id: str, repaired: Collection[int]) -> bool:
+    """Return True if the member ``host_id`` is ready for the cluster's factor, having ``repaired`` since the change."""
+    member = roster.members[host_id]
+    owned = [partition for partition, owners in enumerate(roster.owners) if host_id in owners]
+    complete = member.find_partitions(PartitionState.COMPLETE)
+    return set(complete).issubset(repaired) and all(map(roster.are_owners_complete, [*owned, *complete]))
+
+
+def can_release(
+    before: Roster, roster: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]
+) -> bool:
+    """Return True if a draining member may drop ``partition`` after a repair that started while it was draining.
 
     Args:
+        before: The roster when the repair started.
         roster: The roster after all replies have been merged.
         partition: The partition to drop.
         participants: The host IDs of the participants of the repair.
         replies: The entries that peers have reported about themselves after the repair.
     """
     complete = {member.host_id for member in replies if member.partitions[partition] == PartitionState.COMPLETE}
-    return roster.are_owners_complete(partition) and complete.intersection(participants) >= set(
-        roster.owners[partition]
-    )
+    is_full = set(before.find_members(partition, LISTED_STATES)).issubset(participants)
+    has_owners = complete.intersection(participants).issuperset(roster.owners[partition])
+    return is_full and has_owners and roster.are_owners_complete(partition)

@@ -45,6 +45,14 @@ TEXTS: Final = MappingProxyType(
         "0.",
         "antientropy_handoff_blocked{keyspace}": "1 while the handoff of this node cannot finish or the cluster has "
         "not been created, otherwise 0.",
+        "antientropy_rows": "Rows on this node, including tombstones.",
+        "antientropy_tombstones": "Tombstones on this node, which are kept until all replicas have them.",
+        "antientropy_stored_bytes": "The storage space that the rows use, in bytes.",
+        "antientropy_rows_rejected_total": "Rows that the store rejected as too old, or because it had given their "
+        "partition away.",
+        "antientropy_commits_total": "Transactions for the writes of clients, including failed ones.",
+        "antientropy_commit_seconds_total": "Total duration of the successful transactions, in seconds.",
+        "antientropy_commit_failures_total": "Transactions for the writes of clients that failed.",
     }
 )
 

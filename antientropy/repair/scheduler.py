@@ -74,6 +74,11 @@ class RepairScheduler:
         """True if the scheduler has been started and not yet stopped."""
         return self._task is not None
 
+    @property
+    def is_active(self) -> bool:
+        """True if the scheduler is running and has not been paused."""
+        return self.is_running and not self._is_paused
+
     async def start(self) -> None:
         """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
         if self._task is not None or not self._settings.enabled:

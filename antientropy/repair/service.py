@@ -16,6 +16,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from functools import cached_property
 from itertools import pairwise
 from random import Random
@@ -352,8 +353,40 @@ class RepairService:
             ServiceStoppedError: The service has not been started, or was stopped during the repair.
             StoreError: The local store failed.
         """
-        repair = await self._create_repair(keyspace, RepairOptions() if options is None else options)
-        repair.on_repaired = on_repaired
+        self._get_replica(keyspace)
+        options = RepairOptions() if options is None else options
+
+        async def on_synced(ranges: Sequence[SelectedRange]) -> None:
+            repaired = [part for part in ranges if part.is_complete and len(part.peers) == len(part.replicas) - 1]
+            if repaired and on_repaired is not None and not options.is_restricted:
+                await on_repaired(repaired)
+
+        ranges = select_ranges(keyspace, options, self.membership)
+        async with aclosing(self._follow(keyspace, options, ranges, on_synced)) as updates:
+            async for update in updates:
+                yield update
+
+    def synchronize(
+        self, keyspace: str, ranges: Sequence[SelectedRange], on_synced: RepairedCallback
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        """Repair each range with its own selection of peers. In all other respects, this is like :meth:`repair`.
+
+        Args:
+            keyspace: The name of the keyspace.
+            ranges: Ascending, disjoint ranges that this node holds.
+            on_synced: A coroutine function that is called during the repair with ranges that are now in sync on this
+                node and on their ``peers``, which may be fewer than were selected.
+
+        Returns:
+            The progress updates. The last one has a final state.
+        """
+        return self._follow(keyspace, RepairOptions(), ranges, on_synced)
+
+    async def _follow(
+        self, keyspace: str, options: RepairOptions, ranges: Sequence[SelectedRange], on_synced: RepairedCallback
+    ) -> AsyncGenerator[RepairUpdate, None]:
+        repair = await self._create_repair(keyspace, options, ranges)
+        repair.on_synced = on_synced
         progress = repair.progress
         task = asyncio.create_task(self._run(repair), name=f"antientropy repair {keyspace}")
         # A task that is cancelled before it starts never gets to publish its own final update.
@@ -426,9 +459,10 @@ class RepairService:
 
     # --- helpers ---
 
-    async def _create_repair(self, keyspace: str, options: RepairOptions) -> RepairCoordinator:
+    async def _create_repair(
+        self, keyspace: str, options: RepairOptions, ranges: Sequence[SelectedRange]
+    ) -> RepairCoordinator:
         replica = self._get_replica(keyspace)
-        ranges = select_ranges(keyspace, options, self.membership)
         await self._wait_for_overlapping_repairs(keyspace, ranges)
         # There is no await from here on, so if two repairs start concurrently, the second one sees the first.
         self._check_started()

@@ -308,6 +308,7 @@ class Roster(_message.Message):
         placement_key: _builtins.str
         """The key that ranks the member for each partition, if it is not `host_id`."""
         replication_factor: _builtins.int
+        """The replication factor that the member has adopted."""
         is_leaving: _builtins.bool
         joined: _builtins.int
         """The gossip generation in which the member's store joined the cluster."""
@@ -364,8 +365,13 @@ class Roster(_message.Message):
     CREATED_AT_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    FACTOR_SEQUENCE_FIELD_NUMBER: _builtins.int
     created_at: _builtins.int
     """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
+    replication_factor: _builtins.int
+    factor_sequence: _builtins.int
+    """The number of times that the replication factor has been changed."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Roster.Member]: ...
     @_builtins.property
@@ -378,10 +384,12 @@ class Roster(_message.Message):
         created_at: _builtins.int = ...,
         members: _abc.Iterable[Global___Roster.Member] | None = ...,
         removed: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        replication_factor: _builtins.int = ...,
+        factor_sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "members", b"members", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "members", b"members", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -397,6 +405,8 @@ class ExchangeRosterRequest(_message.Message):
     WITH_WATERMARKS_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
     RECREATED_FIELD_NUMBER: _builtins.int
+    HAS_MISSED_WRITES_FIELD_NUMBER: _builtins.int
+    BLOCKER_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     host_id: _builtins.str
     """The host ID that the caller expects at this endpoint."""
@@ -406,6 +416,10 @@ class ExchangeRosterRequest(_message.Message):
     """The host ID of the caller."""
     recreated: _builtins.bytes
     """The lost partitions whose loss an operator has accepted, as a bit mask. The peer becomes a source of those it holds."""
+    has_missed_writes: _builtins.bool
+    """Whether the peer was down or has failed a write since the caller last said so, and should therefore catch up."""
+    blocker: _builtins.str
+    """The reason why the caller's own handoff cannot finish, in at most 1,000 characters, or nothing."""
     @_builtins.property
     def roster(self) -> Global___Roster: ...
     def __init__(
@@ -417,10 +431,12 @@ class ExchangeRosterRequest(_message.Message):
         with_watermarks: _builtins.bool = ...,
         caller: _builtins.str = ...,
         recreated: _builtins.bytes = ...,
+        has_missed_writes: _builtins.bool = ...,
+        blocker: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roster", b"roster"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "host_id", b"host_id", "keyspace", b"keyspace", "recreated", b"recreated", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "caller", b"caller", "has_missed_writes", b"has_missed_writes", "host_id", b"host_id", "keyspace", b"keyspace", "recreated", b"recreated", "roster", b"roster", "with_watermarks", b"with_watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -451,6 +467,227 @@ class ExchangeRosterResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExchangeRosterResponse: _TypeAlias = ExchangeRosterResponse  # noqa: Y015
+
+@_typing.final
+class Rows(_message.Message):
+    """Rows as columns of equal length."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        versions: _abc.Iterable[_builtins.int] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        deleted: _abc.Iterable[_builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "keys", b"keys", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Rows: _TypeAlias = Rows  # noqa: Y015
+
+@_typing.final
+class ReadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Operation(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        class _Kind:
+            ValueType = _typing.NewType("ValueType", _builtins.int)
+            V: _TypeAlias = ValueType  # noqa: Y015
+
+        class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ReadRequest.Operation._Kind.ValueType], _builtins.type):
+            DESCRIPTOR: _descriptor.EnumDescriptor
+            KIND_ROWS: ReadRequest.Operation._Kind.ValueType  # 0
+            """Returns the rows for as many leading keys as fit in a result, and at least for one."""
+            KIND_VERSIONS: ReadRequest.Operation._Kind.ValueType  # 1
+            """Returns the version that a write to each key must exceed."""
+            KIND_SCAN: ReadRequest.Operation._Kind.ValueType  # 2
+            """Returns one page of the partitions from `first_partition` to `last_partition`, after the key if there is one."""
+
+        class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+        KIND_ROWS: ReadRequest.Operation.Kind.ValueType  # 0
+        """Returns the rows for as many leading keys as fit in a result, and at least for one."""
+        KIND_VERSIONS: ReadRequest.Operation.Kind.ValueType  # 1
+        """Returns the version that a write to each key must exceed."""
+        KIND_SCAN: ReadRequest.Operation.Kind.ValueType  # 2
+        """Returns one page of the partitions from `first_partition` to `last_partition`, after the key if there is one."""
+
+        VIEW_FIELD_NUMBER: _builtins.int
+        KIND_FIELD_NUMBER: _builtins.int
+        KEYS_FIELD_NUMBER: _builtins.int
+        FIRST_PARTITION_FIELD_NUMBER: _builtins.int
+        LAST_PARTITION_FIELD_NUMBER: _builtins.int
+        view: _builtins.int
+        """The digest of the coordinator's view, which must be the replica's view of every partition in the operation."""
+        kind: Global___ReadRequest.Operation.Kind.ValueType
+        first_partition: _builtins.int
+        last_partition: _builtins.int
+        @_builtins.property
+        def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+        def __init__(
+            self,
+            *,
+            view: _builtins.int = ...,
+            kind: Global___ReadRequest.Operation.Kind.ValueType = ...,
+            keys: _abc.Iterable[_builtins.bytes] | None = ...,
+            first_partition: _builtins.int = ...,
+            last_partition: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first_partition", b"first_partition", "keys", b"keys", "kind", b"kind", "last_partition", b"last_partition", "view", b"view"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    """The host ID that the caller expects at this endpoint."""
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadRequest.Operation]: ...
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        operations: _abc.Iterable[Global___ReadRequest.Operation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "operations", b"operations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
+
+@_typing.final
+class WriteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Operation(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        VIEW_FIELD_NUMBER: _builtins.int
+        ROWS_FIELD_NUMBER: _builtins.int
+        IS_WRITE_BACK_FIELD_NUMBER: _builtins.int
+        view: _builtins.int
+        is_write_back: _builtins.bool
+        """Whether the rows were read from another replica, in which case they may predate the last repair."""
+        @_builtins.property
+        def rows(self) -> Global___Rows: ...
+        def __init__(
+            self,
+            *,
+            view: _builtins.int = ...,
+            rows: Global___Rows | None = ...,
+            is_write_back: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["is_write_back", b"is_write_back", "rows", b"rows", "view", b"view"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___WriteRequest.Operation]: ...
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        operations: _abc.Iterable[Global___WriteRequest.Operation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "operations", b"operations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteRequest: _TypeAlias = WriteRequest  # noqa: Y015
+
+@_typing.final
+class OperationResults(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Result(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        HAS_OTHER_VIEW_FIELD_NUMBER: _builtins.int
+        REASON_FIELD_NUMBER: _builtins.int
+        DETAIL_FIELD_NUMBER: _builtins.int
+        ROWS_FIELD_NUMBER: _builtins.int
+        VERSIONS_FIELD_NUMBER: _builtins.int
+        KEY_COUNT_FIELD_NUMBER: _builtins.int
+        IS_LAST_PAGE_FIELD_NUMBER: _builtins.int
+        has_other_view: _builtins.bool
+        """Whether the replica has another view. The operation then counts for nothing, although it may have had an effect."""
+        reason: _builtins.str
+        """The reason code and the message, if the operation failed."""
+        detail: _builtins.str
+        key_count: _builtins.int
+        """The number of leading keys that `rows` covers."""
+        is_last_page: _builtins.bool
+        """Whether a scan has reached the end of its last partition."""
+        @_builtins.property
+        def rows(self) -> Global___Rows: ...
+        @_builtins.property
+        def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            has_other_view: _builtins.bool = ...,
+            reason: _builtins.str = ...,
+            detail: _builtins.str = ...,
+            rows: Global___Rows | None = ...,
+            versions: _abc.Iterable[_builtins.int] | None = ...,
+            key_count: _builtins.int = ...,
+            is_last_page: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "has_other_view", b"has_other_view", "is_last_page", b"is_last_page", "key_count", b"key_count", "reason", b"reason", "rows", b"rows", "versions", b"versions"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResults.Result]:
+        """The results for as many leading operations as fit in a message, and at least for one."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___OperationResults.Result] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OperationResults: _TypeAlias = OperationResults  # noqa: Y015
 
 @_typing.final
 class CompareRequest(_message.Message):

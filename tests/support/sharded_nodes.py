@@ -6,6 +6,8 @@ import asyncio
 import random
 import uuid
 from collections.abc import Awaitable, Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, ParamSpec
 
 from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
@@ -23,13 +25,15 @@ KEYS = [key for number in range(1_000) if partition_of(key := b"key%d" % number)
 class ShardedCluster:
     """Nodes by number. A node keeps its store, its host ID and its endpoint when it is started again."""
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path) -> None:
         self.network = MemoryNetwork()
         self.clock = VirtualClock()
         self.nodes: dict[int, ShardedNode] = {}
         self.stores: dict[int, MemoryRowStore] = {}
         self.truth: dict[bytes, Row] = {}
-        self.replication_factor = 3
+        self.replication_factor: int | None = None
+        self.schedule = SchedulerSettings(enabled=False)
+        self.directory = directory
 
     def __getitem__(self, number: int) -> ShardedNode:
         return self.nodes[number]
@@ -53,14 +57,15 @@ class ShardedCluster:
                 "host_id": self.host_id(number),
                 "seeds": tuple(map(self.endpoint, (1, 2, 3))),
                 "random_seed": number,
+                "data_dir": self.directory / str(number),
             }
             config = GossipConfig(**defaults | settings)
             node = ShardedNode(
                 AsyncGossiper(config, transport=MemoryTransport(self.network, config.listen), clock=self.clock.now),
                 self.stores.setdefault(number, MemoryRowStore()),
                 replication_factor=self.replication_factor,
-                config=RepairConfig(version_at=lambda seconds: int(seconds * 1e6), propagation_delay_seconds=5),
-                schedule=SchedulerSettings(enabled=False),
+                config=RepairConfig(propagation_delay_seconds=5),
+                schedule=self.schedule,
                 transport=repair_transport.MemoryPeerTransport(self.network, config.listen),
                 random=random.Random(number),
                 clock=self.now,
@@ -101,12 +106,9 @@ class ShardedCluster:
         await self.write(KEYS)
 
     async def write(self, keys: list[bytes], *, deleted: bool = False) -> None:
-        running = {node.gossiper.endpoint: node for node in self.nodes.values()}
-        for key in keys:
-            row = self.truth[key] = Row(key, int(self.now() * 1e6), b"" if deleted else b"value", deleted)
-            for endpoint in next(iter(running.values())).write_replicas(key):
-                if endpoint in running:
-                    await running[endpoint].apply([row])
+        value = b"" if deleted else b"value"
+        versions = await next(iter(self.nodes.values())).write(dict.fromkeys(keys, None if deleted else value))
+        self.truth |= {key: Row(key, version, value, deleted) for key, version in versions.items()}
         await asyncio.sleep(1)
 
     async def repair_all(self) -> None:
@@ -118,29 +120,23 @@ class ShardedCluster:
 
     def assert_rows_are_on_exactly_their_owners(self, copies: int = 3) -> None:
         for key, row in self.truth.items():
-            holders = {node.gossiper.endpoint for node in self.nodes.values() if self._get(node, key) == row}
+            holders = {node.gossiper.endpoint for node in self.nodes.values() if node.store.get(key) == row}
             assert len(holders) == copies
-            assert all(
-                set(node.replicas(key)) == set(node.read_replicas(key)) == holders for node in self.nodes.values()
-            )
+            assert all(set(node.replicas(key)) == holders for node in self.nodes.values())
         assert sum(node.store.row_count for node in self.nodes.values()) == copies * len(self.truth)
-
-    @staticmethod
-    def _get(node: ShardedNode, key: bytes) -> Row | None:
-        assert isinstance(node.store, MemoryRowStore)
-        return node.store.get(key)
 
 
 def in_cluster(test: Callable[Concatenate[ShardedCluster, P], Awaitable[None]]) -> Callable[P, None]:
     """Run a coroutine test in virtual time, with an empty cluster as its first argument."""
 
     async def main(*args: P.args, **kwargs: P.kwargs) -> None:
-        cluster = ShardedCluster()
-        try:
-            await test(cluster, *args, **kwargs)
-        finally:
-            await cluster.kill(*cluster.nodes)
-            await cluster.network.close()
+        with TemporaryDirectory() as directory:
+            cluster = ShardedCluster(Path(directory))
+            try:
+                await test(cluster, *args, **kwargs)
+            finally:
+                await cluster.kill(*cluster.nodes)
+                await cluster.network.close()
 
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
         run(main(*args, **kwargs))

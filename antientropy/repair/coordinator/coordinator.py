@@ -29,7 +29,7 @@ from antientropy.repair.models import RepairFault, RepairInfo, RepairState, Repa
 from antientropy.replica.watermarks import compute_repair_version
 
 RepairedCallback = Callable[[Sequence[SelectedRange]], Awaitable[None]]
-"""A coroutine function that receives ranges that are in sync on all of their replicas."""
+"""A coroutine function that receives ranges that are in sync on this node and on their ``peers``."""
 
 #: The interval at which a long repair confirms its finished ranges. Each confirmation costs every replica an fsync.
 _CONFIRM_INTERVAL_SECONDS: Final = 2.0
@@ -75,8 +75,10 @@ class RepairCoordinator:
         self._repaired_version = compute_repair_version(context.config, self.progress.started_at)
         """The repaired watermark to record if this repair completes, or 0 if versions are not timestamps."""
         self._batch_client = BatchClient(context, self.progress, self._repaired_version)
-        self.on_repaired: RepairedCallback | None = None
-        """The callback for repaired ranges. Set it before the repair runs."""
+        self._synced: list[SelectedRange] = []
+        """The ranges that ``on_synced`` has yet to receive, with the peers on which they are in sync."""
+        self.on_synced: RepairedCallback | None = None
+        """The callback for synchronized ranges. Set it before the repair runs."""
         self.cancel_reason = ""
         """The reason for a cancellation. Set it before cancelling the task that runs the repair."""
 
@@ -281,7 +283,8 @@ class RepairCoordinator:
     # --- confirmation ---
 
     def _mark_repaired(self, result: ValidatedRange, differences: int) -> None:
-        """Queue a synchronized range for confirmation, provided that all of its replicas participated."""
+        """Queue a synchronized range for ``on_synced``, and for confirmation if all of its replicas participated."""
+        self._synced.append(replace(result.selection, peers=tuple(sorted(result.peers))))
         if result.includes_all_replicas and set(result.peers) == set(result.selection.peers):
             self._unconfirmed[result] = differences
 
@@ -303,8 +306,10 @@ class RepairCoordinator:
                 differences=differences[result],
             )
             self._history.add_range(context.keyspace, entry)
-        if results and self.on_repaired is not None:
-            await self.on_repaired([result.selection for result in results])
+        synced = [part for part in self._synced if not describe_ring_change(part, context.keyspace, context.membership)]
+        self._synced = []
+        if synced and self.on_synced is not None:
+            await self.on_synced(sorted(synced, key=lambda part: part.token_range))
 
     # --- faults ---
 

@@ -26,7 +26,7 @@ from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
@@ -270,8 +270,8 @@ class PeerService:
         self.copy_progress: Final = CopyProgress()
         self._copy_source = CopySource(self._registry, self.copy_progress)
         self._log_limiter = LogLimiter()
-        self.exchange_roster: Callable[[pb.ExchangeRosterRequest], Awaitable[Message]] | None = None
-        """The handler for ExchangeRoster requests, which only the members of a sharded cluster have."""
+        self.cluster_handlers: dict[str, Callable[[Any], Awaitable[Message]]] = {}
+        """The handlers of the unary methods that only the members of a sharded cluster serve, by method name."""
 
     @property
     def session_count(self) -> int:
@@ -327,13 +327,13 @@ class PeerService:
             # A heartbeat often crosses the request that closes its session, which is not worth a warning.
             self._registry.get(request.session)
         with self._translate_errors(caller):
+            if method in self.cluster_handlers:
+                return await self.cluster_handlers[method](request)
             match request:
                 case pb.ValidateRequest():
                     return await batches.validate(self._registry, request)
                 case pb.ConfirmRequest():
                     return await batches.confirm(self._registry, request)
-                case pb.ExchangeRosterRequest() if self.exchange_roster is not None:
-                    return await self.exchange_roster(request)
                 case pb.CompareRequest():
                     return await self._validator.compare(request)
                 case pb.LocateRequest():

@@ -73,6 +73,8 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
             Method("Heartbeat", MethodKind.UNARY, pb.HeartbeatRequest, pb.HeartbeatResponse),
             Method("Close", MethodKind.UNARY, pb.CloseRequest, pb.CloseResponse),
             Method("ExchangeRoster", MethodKind.UNARY, pb.ExchangeRosterRequest, pb.ExchangeRosterResponse),
+            Method("Read", MethodKind.UNARY, pb.ReadRequest, pb.OperationResults),
+            Method("Write", MethodKind.UNARY, pb.WriteRequest, pb.OperationResults),
         )
     }
 )
@@ -163,6 +165,8 @@ class PeerHandler(Protocol):
         ...
 
 
+#: The statuses after which a channel is replaced. It would otherwise back off, and fail calls to a peer that is back.
+_CONNECTION_FAILURES: Final = (grpc.StatusCode.UNAVAILABLE,)
 _DEFAULT_ERROR_DETAIL: Final = "no reason was given"
 #: The message that grpcio reports instead of the real status if the peer ends a request stream while a message is being
 #: sent (https://github.com/grpc/grpc/issues/36066). A retry receives the real status.
@@ -253,7 +257,8 @@ class GrpcConnection:
         with _translate_errors():
             # If the caller is cancelled, let the call run until its deadline, because grpc.aio leaks cancelled calls
             # (https://github.com/grpc/grpc/issues/43360).
-            task = asyncio.create_task(self._channels.call(self._endpoint, send, timeout_seconds))
+            call = self._channels.call(self._endpoint, send, timeout_seconds, forget_on=_CONNECTION_FAILURES)
+            task = asyncio.create_task(call)
             return cast("Message", await shield_quietly(task))
 
     async def response_stream(
