@@ -3,8 +3,6 @@
 The methods of :class:`~antientropy.ShardedNode` with the same names document their arguments and errors.
 """
 
-
-
 from __future__ import annotations
 
 import asyncio
@@ -193,7 +191,7 @@ class Operations:
         return self._handoff.status().rows_dropped - dropped_count
 
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int:
-        """Accept the loss of the partitions that have no complete replica, and make them available with what is left."""
+        """Make the partitions that have no complete replica available with the rows that are left."""
         self.check_running()
         await self._exchange_with_all("cannot recreate partitions")
         roster = self._ring.roster

@@ -6,11 +6,14 @@ import asyncio
 import random
 import uuid
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, ParamSpec
 
-from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+import pytest
+
+from antientropy import MemoryRowStore, RepairConfig, RequestError, Row, SchedulerSettings, ShardedNode
 from antientropy.core.placement import partition_of
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
@@ -32,6 +35,7 @@ class ShardedCluster:
         self.stores: dict[int, MemoryRowStore] = {}
         self.truth: dict[bytes, Row] = {}
         self.replication_factor: int | None = None
+        self.request_timeout_seconds = 5.0
         self.schedule = SchedulerSettings(enabled=False)
         self.directory = directory
 
@@ -64,6 +68,7 @@ class ShardedCluster:
                 AsyncGossiper(config, transport=MemoryTransport(self.network, config.listen), clock=self.clock.now),
                 self.stores.setdefault(number, MemoryRowStore()),
                 replication_factor=self.replication_factor,
+                request_timeout_seconds=self.request_timeout_seconds,
                 config=RepairConfig(propagation_delay_seconds=5),
                 schedule=self.schedule,
                 transport=repair_transport.MemoryPeerTransport(self.network, config.listen),
@@ -111,6 +116,11 @@ class ShardedCluster:
         self.truth |= {key: Row(key, version, value, deleted) for key, version in versions.items()}
         await asyncio.sleep(1)
 
+    async def read_locally(self, number: int, key: bytes) -> Row:
+        (row,) = await self.nodes[number].read([key], local=True)
+        assert row is not None
+        return row
+
     async def repair_all(self) -> None:
         await asyncio.sleep(10)
         for node in self.nodes.values():
@@ -124,6 +134,11 @@ class ShardedCluster:
             assert len(holders) == copies
             assert all(set(node.replicas(key)) == holders for node in self.nodes.values())
         assert sum(node.store.row_count for node in self.nodes.values()) == copies * len(self.truth)
+
+
+def fails_with(reason: str) -> AbstractContextManager[object]:
+    """Expect a request to fail for ``reason``."""
+    return pytest.raises(RequestError, check=lambda error: error.reason == reason)
 
 
 def in_cluster(test: Callable[Concatenate[ShardedCluster, P], Awaitable[None]]) -> Callable[P, None]:

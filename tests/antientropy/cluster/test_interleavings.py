@@ -11,25 +11,24 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from interleaving import Gate, interleave
+from interleaving import Gate
 from repair_peers import make_compare_request
-from sharded_nodes import KEYS, ShardedCluster, in_cluster
+from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster
 
 from antientropy import (
     ClusterError,
     MemoryRowStore,
-    ReadRejectedError,
     RepairUpdate,
     Row,
     ShardedNode,
-    WriteRejectedError,
 )
 from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.placement import partition_of
-from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
+from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState, Roster, follow_placement
+from antientropy.core.versions import version_at
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
 from antientropy.v1 import repair_pb2 as pb
@@ -81,15 +80,14 @@ def intercept_last_exchanges(
 ) -> AbstractContextManager[object]:
     """Call ``action`` before node 1 handles each roster that node 2 sends after it has handed everything off."""
     service = cluster[1].repair_service.peer_service
-    handle = service.exchange_roster
+    handle = service.cluster_handlers["ExchangeRoster"]
 
     async def intercept(request: pb.ExchangeRosterRequest) -> object:
-        assert handle is not None
         if not any(decode_roster(request.roster).members[cluster.host_id(2)].partitions):
             action(request)
         return await handle(request)
 
-    return patch.object(service, "exchange_roster", intercept)
+    return patch.dict(service.cluster_handlers, ExchangeRoster=intercept)
 
 
 # --- releasing a partition ---
@@ -107,7 +105,7 @@ async def test_partition_is_not_dropped_while_a_repair_session_is_open_on_it(clu
     await asyncio.sleep(5)
     assert {partition_of(row.key) for row in cluster.stores[2].scan()} == {partition_of(key)}
     await decommission  # The lease expires.
-    assert await cluster[1].get(key) == cluster.truth[key]
+    assert await cluster[1].read([key]) == [cluster.truth[key]]
 
 
 @in_cluster
@@ -162,7 +160,7 @@ async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repa
     """The repair then succeeds, because the empty partition is its only replica."""
     key = await start_pair(cluster)
     node, has_repaired = cluster[1], asyncio.Event()
-    repair = node.repair_service.repair
+    repair = node.repair_service.synchronize
 
     async def remove_source_and_repair(*arguments: Any, **options: Any) -> AsyncIterator[RepairUpdate]:
         await cluster.kill(2)
@@ -173,9 +171,9 @@ async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repa
         has_repaired.set()
 
     await begin_decommission(cluster[2])
-    with patch.object(node.repair_service, "repair", remove_source_and_repair):
+    with patch.object(node.repair_service, "synchronize", remove_source_and_repair):
         await cluster.wait_until(has_repaired.is_set)
-    with pytest.raises(ReadRejectedError):
+    with fails_with("incomplete"):
         await node.get(key)
     assert partition_of(key) in node.roster.find_lost_partitions()
 
@@ -186,7 +184,7 @@ async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_wri
 ) -> None:
     key = await start_pair(cluster)
     node, has_replies, may_continue = cluster[1], asyncio.Event(), asyncio.Event()
-    exported_row = Row(key, int(cluster.now() * 1e6), b"exported")
+    exported_row = Row(key, version_at(cluster.now()), b"exported")
     await cluster.repair_all()
     exchange_with = RosterExchange.exchange_with
 
@@ -210,7 +208,7 @@ async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_wri
         await cluster.kill(2)
         may_continue.set()
     await asyncio.sleep(1)
-    await node.apply([exported_row])
+    assert node.store.apply([exported_row])
 
 
 @in_cluster
@@ -221,9 +219,9 @@ async def test_slow_sweep_at_startup_does_not_drop_the_first_writes_of_a_new_clu
     with Gate(store, "drop_range", lambda token_range: token_range == PARTITION_RANGES[partition_of(key)]):
         await cluster.start(1, 2)
         await cluster[1].wait_ready(timeout_seconds=30)
-        await cluster[1].apply([row := Row(key, int(cluster.now() * 1e6), b"value")])
+        await cluster[1].put(key, b"value")
     await asyncio.sleep(1)
-    assert await cluster[1].get(key) == row
+    assert await cluster[1].get(key) == b"value"
 
 
 @in_cluster
@@ -249,7 +247,7 @@ async def test_cleanup_does_not_drop_a_write_to_a_partition_that_is_recreated_me
         await cluster.write([key])
     await cleanup
     await asyncio.sleep(1)
-    assert await node.get(key) == cluster.truth[key]
+    assert await node.read([key]) == [cluster.truth[key]]
 
 
 @in_cluster
@@ -263,7 +261,7 @@ async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster
         write_metadata(name, value)
         saved = decode_roster(pb.Roster.FromString(store.read_metadata(ROSTER_KEY) or b""))
         state = saved.members[cluster.host_id(2)].partitions[partition_of(key)]
-        if state not in WRITABLE_STATES and store.apply([Row(key, int(cluster.now() * 1e6), b"forbidden")]):
+        if state not in WRITABLE_STATES and store.apply([Row(key, version_at(cluster.now()), b"forbidden")]):
             forbidden_states.append(state)
 
     with patch.object(store, "write_metadata", write_metadata_and_row):
@@ -278,29 +276,39 @@ async def test_store_never_accepts_a_write_that_its_saved_roster_forbids(cluster
 
 
 @in_cluster
-async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_rejected(cluster: ShardedCluster) -> None:
+async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_repeated(cluster: ShardedCluster) -> None:
+    cluster.request_timeout_seconds = 600
     key = await start_pair(cluster)
-    is_first = iter([True])
-    with Gate(cluster.stores[2], "read", lambda *_: next(is_first, False)) as gate:
-        read = asyncio.create_task(cluster[2].get(key))
+    store = cluster.stores[2]
+    with patch.object(store, "has_blocking_reads", new=True), Gate(store, "get_many") as gate:
+        read = asyncio.create_task(cluster[1].get(key))
         await gate.wait_for_call()
         await cluster[2].decommission()
-    with pytest.raises(ReadRejectedError):
-        await read
+    assert await read == b"value"
 
 
 @in_cluster
-async def test_write_is_not_rejected_because_a_concurrent_one_is(cluster: ShardedCluster) -> None:
+async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(cluster: ShardedCluster) -> None:
+    cluster.request_timeout_seconds = 600
     key = await start_pair(cluster)
-    node, version = cluster[2], int(cluster.now() * 1e6)
-    foreign_key = next(key for key in KEYS if node.replicas(key) == (cluster.endpoint(1),))
+    with (
+        patch("antientropy.cluster.handoff.follow_placement", side_effect=never_drain),
+        Gate(cluster.stores[2], "write") as gate,
+    ):
+        write = asyncio.create_task(cluster[2].put(key, b"late"))
+        await gate.wait_for_call()
+        await begin_decommission(cluster[2])
+        await cluster.wait_until(lambda: cluster.host_id(1) in cluster[1].roster.views[partition_of(key)].complete)
+        gate.let_one_pass()
+        await asyncio.sleep(1)
+        gate.let_one_pass()
+        await write
+        assert (await cluster.read_locally(1, key)).value == b"late"
 
-    def write_foreign_key() -> None:
-        with pytest.raises(WriteRejectedError):
-            asyncio.run(node.apply([Row(foreign_key, version, b"value")]))
 
-    with interleave(node.store, "apply", write_foreign_key):
-        await node.apply([Row(key, version, b"value")])
+def never_drain(roster: Roster, host_id: str) -> dict[int, PartitionState]:
+    transitions = follow_placement(roster, host_id)
+    return {partition: state for partition, state in transitions.items() if state != PartitionState.DRAINING}
 
 
 # --- decommissioning and stopping ---

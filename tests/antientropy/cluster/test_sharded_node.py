@@ -1,4 +1,4 @@
-"""The promises of ShardedNode, each in one scenario. The sharded simulation combines them with faults."""
+"""The promises of ShardedNode, each in one scenario. The store simulation combines them with faults."""
 
 from __future__ import annotations
 
@@ -8,42 +8,30 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from sharded_nodes import KEYS, ShardedCluster, in_cluster
+from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster
 
-from antientropy import (
-    ClusterError,
-    ConfigError,
-    MemoryRowStore,
-    ReadRejectedError,
-    Row,
-    ShardedNode,
-    TokenRange,
-    WriteRejectedError,
-)
-from antientropy.cluster import exchange
+from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, ShardedNode
 from antientropy.core.placement import partition_of
 from antientropy.core.roster import PartitionState
-from antientropy.core.tombstones import Watermarks
+from antientropy.core.versions import version_at
 from antientropy.errors import StoreCorruptError
 from antientropy.repair.maintenance import Maintenance
-from antientropy.repair.rpc.codec import encode_purge_watermarks
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
 
 
 @in_cluster
-async def test_cluster_is_created_when_enough_nodes_have_joined(cluster: ShardedCluster) -> None:
-    await cluster.start(1, 2)
+async def test_cluster_is_created_when_a_majority_of_the_factor_has_joined(cluster: ShardedCluster) -> None:
+    await cluster.start(1)
     with pytest.raises(ClusterError, match="waiting"):
         await cluster[1].wait_ready(timeout_seconds=30)
-    with pytest.raises(WriteRejectedError, match="created"):
-        await cluster[1].apply([Row(b"key", int(cluster.now() * 1e6), b"value")])
-    with pytest.raises(ReadRejectedError, match="created"):
-        await cluster[1].get(b"key")
+    with fails_with("not_enough_replicas"):
+        await cluster[1].put(b"key", b"value")
+    await cluster.start(2)
+    await cluster[2].put(b"key", b"value")
     await cluster.start(3)
-    for node in cluster.nodes.values():
-        await node.wait_ready(timeout_seconds=30)
-        assert await node.get(b"key") is None
+    await cluster[3].wait_ready(timeout_seconds=30)
+    assert (await cluster.read_locally(3, b"key")).value == b"value"
 
 
 @in_cluster
@@ -51,7 +39,7 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
     cluster.replication_factor = 2
     await cluster.start(1)
     with patch.object(cluster[1].gossiper, "leave", AsyncMock(side_effect=LifecycleError("not yet"))):
-        await cluster[1]._set_leaving(is_leaving=True)
+        await cluster[1]._operations._set_leaving(is_leaving=True)
         await cluster.start(2, 3)
         await cluster[2].wait_ready(timeout_seconds=30)
         assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"
@@ -60,6 +48,7 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
 @pytest.mark.slow
 @in_cluster
 async def test_cluster_is_created_although_a_node_was_replaced_before(cluster: ShardedCluster) -> None:
+    cluster.replication_factor = 5
     await cluster.start(2, 5)
     await asyncio.sleep(5)
     await cluster.kill(5)
@@ -85,23 +74,16 @@ async def test_growing_from_three_to_six_and_back_keeps_every_row(cluster: Shard
 
 
 @in_cluster
-async def test_node_rejects_what_it_must_not_store_or_serve(cluster: ShardedCluster) -> None:
+async def test_node_neither_stores_nor_serves_a_partition_that_it_does_not_hold(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(4)
     node = cluster[1]
-    foreign_key = next(key for key in KEYS if node.gossiper.endpoint not in node.replicas(key))
-    row = Row(foreign_key, int(cluster.now() * 1e6), b"value")
-    with pytest.raises(WriteRejectedError, match="held"):
-        await node.apply([row])
-    with pytest.raises(ReadRejectedError, match="held"):
-        await node.get(foreign_key)
-    assert node.store.apply([row]) == 0, "the store itself must reject it"
-    own_key = next(key for key in KEYS if node.gossiper.endpoint in node.replicas(key))
-    await cluster.write([own_key], deleted=True)
-    for _ in range(2):
-        await cluster.repair_all()
-    assert await node.get(own_key) is None
-    with pytest.raises(WriteRejectedError, match="propagation"):
-        await node.apply([Row(own_key, 1, b"late")])
+    key = next(key for key in KEYS if node.gossiper.endpoint not in node.replicas(key))
+    assert await node.get(key) == b"value"
+    with fails_with("incomplete"):
+        await node.read([key], local=True)
+    with fails_with("incomplete"):
+        _ = [row async for row in node.scan(local=True)]
+    assert node.store.apply([Row(key, cluster.truth[key].version + 1, b"value")]) == 0
 
 
 @in_cluster
@@ -125,8 +107,8 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
         await cluster.repair_all()
     await cluster.start(4)
     assert "removed" in (await cluster[4].wait_stopped() or "")
-    with pytest.raises(WriteRejectedError, match="removed"):
-        await cluster[4].apply([Row(shared_keys[0], int(cluster.now() * 1e6), b"value")])
+    with fails_with("stopping"):
+        await cluster[4].put(shared_keys[0], b"value")
     await cluster.kill(4)
     with pytest.raises(ClusterError, match="removed"):
         await cluster.start(4)
@@ -158,20 +140,17 @@ async def test_removal_through_gossip_alone_reaches_the_roster(cluster: ShardedC
     assert cluster.host_id(2) in cluster[3].roster.removed
 
 
-@pytest.mark.slow
 @in_cluster
-async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedCluster) -> None:
+async def test_new_node_fills_from_a_read_quorum_while_a_holder_is_down(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.kill(3)
     await cluster.start(4)
-    with pytest.raises(ClusterError, match=cluster.endpoint(3)):
-        await cluster[4].wait_ready(timeout_seconds=40)
-    assert cluster.stores[4].row_count > 0, "it copies what the live holders have"
+    await cluster[4].wait_ready(timeout_seconds=60)
     for key in KEYS:
-        assert set(cluster[1].read_replicas(key)) == set(map(cluster.endpoint, (1, 2, 3)))
-        assert set(cluster[1].write_replicas(key)) == {*cluster[1].read_replicas(key), *cluster[1].replicas(key)}
-        with pytest.raises(ReadRejectedError):
-            await cluster[4].get(key)
+        if cluster.endpoint(4) in cluster[4].replicas(key):
+            assert await cluster.read_locally(4, key) == cluster.truth[key]
+    with pytest.raises(ClusterError, match=cluster.endpoint(3)):  # Dropping a partition needs every holder.
+        await cluster[1].cleanup(timeout_seconds=100)
     await cluster.start(3)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
@@ -182,13 +161,13 @@ async def test_new_node_is_not_complete_while_a_holder_is_down(cluster: ShardedC
 async def test_replacement_takes_over_exactly_the_partitions_of_the_dead_node(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(5)
     owned = [cluster.host_id(5) in owners for owners in cluster[1].roster.owners]
-    streamed = [cluster[number].status().rows_streamed for number in (1, 2, 3, 4)]
+    dropped = [cluster[number].status().rows_dropped for number in (1, 2, 3, 4)]
     await cluster.kill(5)
     await asyncio.sleep(30)
     await cluster.start(6, replace=cluster.host_id(5))
     await cluster.settle()
     assert [cluster.host_id(6) in owners for owners in cluster[1].roster.owners] == owned
-    assert [cluster[number].status().rows_streamed for number in (1, 2, 3, 4)] == streamed
+    assert [cluster[number].status().rows_dropped for number in (1, 2, 3, 4)] == dropped
     await cluster.kill(6)
     del cluster.stores[6]
     await cluster.start(6)
@@ -205,8 +184,8 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
     await asyncio.sleep(5)
     await cluster.start(1)
     await asyncio.sleep(30)
-    with pytest.raises(ReadRejectedError):
-        await cluster[1].get(KEYS[0])
+    with fails_with("incomplete"):
+        await cluster.read_locally(1, KEYS[0])
     await cluster.start(2, 3)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
@@ -215,8 +194,9 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
 def back_up(store: MemoryRowStore) -> MemoryRowStore:
     backup = MemoryRowStore()
     backup.apply(store.scan())
-    for name in ("host_id", "roster", "closed", "fence", "repaired"):
-        backup.write_metadata(name, store.read_metadata(name) or b"")
+    for name in ("host_id", "roster", "closed", "fence", "repaired", "purged"):
+        if (value := store.read_metadata(name)) is not None:
+            backup.write_metadata(name, value)
     return backup
 
 
@@ -253,19 +233,8 @@ async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) ->
         await cluster[3].remove(cluster.host_id(2))
     await cluster[3].remove(cluster.host_id(2), force=True)
     await asyncio.sleep(30)
-    with pytest.raises(ReadRejectedError):
-        await cluster[3].get(KEYS[0])
-
-
-@pytest.mark.slow
-@in_cluster
-async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: ShardedCluster) -> None:
-    # The peers report no watermarks when they exchange rosters, so only a repair can detect the missed purge.
-    no_watermarks = encode_purge_watermarks(Watermarks().fence, TokenRange.full())
-    with patch.object(exchange, "encode_purge_watermarks", return_value=no_watermarks):
-        await restore_after_two_repairs(cluster)
-        await cluster.repair_all()
-    assert cluster[1].read_replicas(KEYS[0]).count(cluster.endpoint(3)) == 0
+    with fails_with("incomplete"):
+        await cluster.read_locally(3, KEYS[0])
 
 
 @pytest.mark.slow
@@ -273,11 +242,11 @@ async def test_node_that_a_repair_finds_stale_stops_serving_reads(cluster: Shard
 async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_rows(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     backup = back_up(cluster.stores[3])
-    await cluster.kill(1, 2)  # The backup knows none of the members that remain.
-    for old, new in ((1, 4), (2, 5)):
+    for old, new in ((1, 4), (2, 5)):  # The backup knows none of the members that remain.
+        await cluster.kill(old)
         await asyncio.sleep(30)
         await cluster.start(new, replace=cluster.host_id(old))
-    await cluster.settle()
+        await cluster.settle()
     await cluster.write(KEYS, deleted=True)
     for _ in range(2):
         await cluster.repair_all()
@@ -287,21 +256,8 @@ async def test_backup_from_before_a_purge_neither_serves_nor_spreads_deleted_row
     await cluster.wait_until(lambda: "stale" in cluster[3].status().blocker)
     for key in KEYS:
         assert await cluster[4].get(key) is None
-        with pytest.raises(ReadRejectedError):
-            await cluster[3].get(key)
-
-
-@pytest.mark.slow
-@in_cluster
-async def test_replication_factor_changes_with_a_rolling_restart(cluster: ShardedCluster) -> None:
-    await cluster.grow_and_fill(3)
-    for factor, numbers, copies in ((2, (1, 2), 3), (2, (3,), 2), (3, (1,), 3)):
-        cluster.replication_factor = factor
-        for number in numbers:
-            await cluster.nodes.pop(number).stop()
-            await cluster.start(number)
-        await cluster.settle()
-        cluster.assert_rows_are_on_exactly_their_owners(copies)
+        with fails_with("incomplete"):
+            await cluster.read_locally(3, key)
 
 
 @pytest.mark.slow
@@ -356,7 +312,8 @@ async def test_lost_partitions_stay_unavailable_until_an_operator_recreates_them
     await cluster[1].remove(cluster.host_id(3), force=True)
     with pytest.raises(ClusterError, match="lost"):
         await cluster[2].wait_ready(timeout_seconds=20)
-    assert cluster[1].read_replicas(lost_key) == ()
+    with fails_with("incomplete"):
+        await cluster[1].get(lost_key)
     assert await cluster[1].recreate_lost_partitions() > 0
     await cluster.settle()
     await cluster.write(KEYS)
@@ -370,13 +327,13 @@ async def test_partition_that_accepted_a_write_during_its_repair_is_not_dropped(
     node = cluster[4]
     key = next(key for key in KEYS if node.gossiper.endpoint in node.replicas(key))
     ring, finish, partition = node._ring, node._handoff._finish, partition_of(key)
-    row = cluster.truth[key] = Row(key, int((cluster.now() + 60) * 1e6), b"only node 4 has this")
+    row = cluster.truth[key] = Row(key, version_at(cluster.now() + 60), b"only node 4 has this")
 
     async def reopen_and_finish(*arguments: Any) -> None:
         """Act as if the node had owned the partition again for a moment, after the repair had compared it."""
         if ring.member.partitions[partition] == PartitionState.DRAINING and cluster.stores[4].get(key) != row:
             await ring.set_states(lambda _: {partition: PartitionState.FILLING})
-            await node.apply([row])
+            assert node.store.apply([row])
             await ring.set_states(lambda _: {partition: PartitionState.DRAINING})
         await finish(*arguments)
 
@@ -392,7 +349,7 @@ async def lose_the_only_source(cluster: ShardedCluster) -> None:
     cluster.replication_factor = 2
     await cluster.grow_and_fill(2)
     for key in KEYS:  # Rows of this size take several messages.
-        cluster.truth[key] = Row(key, int(cluster.now() * 1e6), bytes(50_000))
+        cluster.truth[key] = Row(key, version_at(cluster.now()), bytes(50_000))
     cluster.stores[1].apply(cluster.truth.values())
     await cluster.kill(2)
     del cluster.stores[2]
@@ -412,7 +369,8 @@ async def test_partly_filled_replicas_do_not_complete_each_other(cluster: Sharde
     await cluster.start(1, 3)
     await asyncio.sleep(30)
     missing_key = next(key for key in KEYS if cluster.stores[2].get(key) is None)
-    assert cluster[3].read_replicas(missing_key) == ()
+    with fails_with("incomplete"):
+        await cluster[3].get(missing_key)
     assert "lost" in cluster[2].status().blocker
     remaining = {row.key for store in cluster.stores.values() for row in store.scan()}
     assert await cluster[3].recreate_lost_partitions() > 0
