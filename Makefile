@@ -15,7 +15,7 @@ demo: setup  ## Start three nodes, make one fall behind, repair it and verify th
 	@.venv/bin/kvstore demo $(ARGS)
 
 cluster: setup  ## Start five nodes and open a web page from which you can kill them
-	@.venv/bin/kvstore cluster --nodes 5 $(ARGS)
+	@.venv/bin/kvstore cluster --nodes 5 --repair-period-seconds 0 $(ARGS)
 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs

@@ -19,7 +19,7 @@ kind: PodDisruptionBudget
 metadata:
   name: kvstore
 spec:
-  maxUnavailable: 1  # Keeps a quorum of two out of three nodes.
+  maxUnavailable: 1  # Keeps two of the three copies of every row available.
   selector:
     matchLabels: {app: kvstore}
 ---
@@ -63,7 +63,6 @@ spec:
             - --seeds=dns:kvstore:7000
             - --listen-clients=0.0.0.0:9042
             - --listen-web=0.0.0.0:7300
-            - --replication-factor=3
             - --log-format=json
           env:
             - name: GOSSIPER_SECRET_FILE  # Commands that you run with `kubectl exec` use it too.
@@ -76,14 +75,14 @@ spec:
             - {name: peers, containerPort: 7000}
             - {name: clients, containerPort: 9042}
             - {name: web, containerPort: 7300}
-          startupProbe:  # A node that was down first fetches the rows that it missed.
+          startupProbe:  # A node reads its whole store when it starts.
             httpGet: {path: /healthz, port: web}
             periodSeconds: 2
             failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: web}
             failureThreshold: 6
-          readinessProbe:
+          readinessProbe:  # A new or wiped node is ready once it has its rows, so a rollout waits for it.
             httpGet: {path: /readyz, port: web}
           resources:
             requests: {cpu: 100m, memory: 256Mi}

@@ -112,8 +112,7 @@ INTERNAL_MEMBERS: Final = {
     "MemoryRowStore": _INTERNAL_STORE_MEMBERS,
     "ShardedNode": "is_member_alive|roster|leave_report",
     "StoreContract": r"test_\w+",
-    "KvStoreNode": "handle_command|check_leave|check_remove|list_absent_members|remove_absent_member|stop_serving",
-    "KvStoreError": "status|exit_status",
+    "KvStoreError": "exit_status",
 }
 #: A section of a Google-style docstring: its title, and its indented body, which may contain blank lines.
 SECTION: Final = re.compile(r"(?m)^([A-Z][\w ]+):\n((?:\n* {4}.*(?:\n|\Z))+)")

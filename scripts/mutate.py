@@ -65,10 +65,6 @@ TARGETS: Final = {
     ),
     "table_values": ("gossiper_tools/tablediff/values.py", "gossiper_tools/tablediff/test_value_forms.py"),
     "sequences": ("gossiper_tools/tablediff/sequences.py", "gossiper_tools/tablediff/test_sequence_plan.py"),
-    "coordinator": (
-        "gossiper_tools/kvstore/coordinator.py",
-        "gossiper_tools/kvstore/test_coordinator_rules.py gossiper_tools/kvstore/test_coordinator.py",
-    ),
 }
 
 

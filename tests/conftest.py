@@ -36,7 +36,6 @@ from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, run
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
-from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 from peerkit.tls.secret import open_user_file
 
 # Deadlines are disabled so that a slow machine does not fail tests. Every run uses the same examples, so that a failure
@@ -140,11 +139,6 @@ class NodeProcess(LocalNode):
     def resume(self) -> None:
         """Resume the process with SIGCONT."""
         self.signal(signal.SIGCONT)
-
-    def describe(self) -> DescribeNodeResponse:
-        """Return the node's response to a DescribeNode request."""
-        with self.client() as client:
-            return client._describe()
 
     def kvstore(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         """Run a ``kvstore`` command against this node, for example ``node.kvstore("get", "city")``."""
@@ -268,6 +262,7 @@ def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProces
 
 
 def _create_cluster(create_node: NodeFactory, nodes: int, **settings: Any) -> list[NodeProcess]:
+    settings = {"replication_factor": min(nodes, 3), **settings}
     members = [create_node(start=False, **settings) for _ in range(nodes)]
     start_cluster(members)
     return members

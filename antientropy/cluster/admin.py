@@ -70,12 +70,10 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
 
     Args:
         node: The node to administer.
-        application: The application that runs on the node. It can veto a decommission that is not forced.
     """
 
-    def __init__(self, node: AdministeredNode, application: Application | None) -> None:
+    def __init__(self, node: AdministeredNode) -> None:
         self._node = node
-        self._application = application
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""

@@ -601,7 +601,7 @@ class ShardedNode:
         """
         ShardedGossipAdmin(self, self._application).register(server)
         ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)
-        RingAdmin(self, self._application).register(server)
+        RingAdmin(self).register(server)
 
     async def _start_listeners(self) -> None:
         try:

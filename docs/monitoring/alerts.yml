@@ -77,7 +77,7 @@ groups:
           summary: "{{ $value }} ranges of {{ $labels.instance }} were not repaired in time"
           description: "Run nodetool repair_admin schedule to see why. Tombstones are kept until the ranges are repaired."
       - alert: DiskWritesFail
-        expr: increase(kvstore_commit_failures_total[5m]) > 0
+        expr: increase(antientropy_commit_failures_total[5m]) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write rows to disk"

@@ -31,22 +31,16 @@ from typing import Final, NamedTuple
 
 from gossiper.limits import HEALTH_REASON_BYTES_MAX, KEY_BYTES_MAX
 
-#: The key under which an application lists the host ids, separated by spaces, of members that gossip does not know.
-ABSENT_MEMBERS_KEY: Final = "absent-members"
-
 
 class ApplicationState(StrEnum):
     """The application state keys that this library defines. Most have the same meaning as in Cassandra."""
 
     STATUS = "STATUS"
     LOAD = "LOAD"
-    SCHEMA = "SCHEMA"
     DC = "DC"
     RACK = "RACK"
     RELEASE_VERSION = "RELEASE_VERSION"
     HOST_ID = "HOST_ID"
-    TOKENS = "TOKENS"
-    RPC_READY = "RPC_READY"
     INTERNAL_ADDRESS_AND_PORT = "INTERNAL_ADDRESS_AND_PORT"
     NET_VERSION = "NET_VERSION"
     REMOVED_BY = "REMOVED_BY"

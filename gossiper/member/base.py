@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
-from gossiper.core.application_states import GONE_STATUSES, ApplicationState
+from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import (
     AssassinateRequested,
     HealthChangeRequested,
@@ -85,9 +85,7 @@ class GossiperBase:
             return f"the other members have not reached this node at {self.endpoint}, or consider it down"
         if not local_view.serving:
             return f"the application is not serving: {local_view.health_reason or 'no reason given'}"
-        return (
-            "the application is not accepting requests" if local_view.get(ApplicationState.RPC_READY) == "false" else ""
-        )
+        return ""
 
     @property
     def credentials(self) -> Tls | None:
@@ -122,11 +120,6 @@ class GossiperBase:
         recorded in the application's data, that data is stale.
         """
         return self._runner.startup_result.previous_generation
-
-    @property
-    def has_run_before(self) -> bool:
-        """True if the data directory or a peer remembers an earlier run of this node's host id."""
-        return self._runner.startup_result.has_run_before
 
     @property
     def previous_values(self) -> Mapping[str, str]:

@@ -361,7 +361,7 @@ class AsyncGossiper(GossiperBase):
         """Publish values of this node, which every member reads in its ``metadata``.
 
         Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
-        that the gossiper does not manage, such as ``TOKENS``. All of its keys and values together may have 16 KiB.
+        that the gossiper does not manage, such as ``LOAD``. All of its keys and values together may have 16 KiB.
 
         The update is atomic: peers see either all of the values or none of them. After 15 calls in one gossip interval,
         further calls wait for the next interval and are merged.

@@ -7,7 +7,7 @@ import time
 from collections import deque
 from typing import Any, Final
 
-from gossiper.core.application_states import ABSENT_MEMBERS_KEY, ApplicationState
+from gossiper.core.application_states import ApplicationState
 from gossiper.core.events import Event, StateChanged
 from gossiper.core.messages import UserEvent
 from gossiper.member.reports import event_to_dict
@@ -20,8 +20,8 @@ APPLICATION_EVENTS_MAX: Final = 50
 #: The number of keys that are kept of one change, and the length at which their values are truncated.
 KEYS_PER_EVENT_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 100
-#: The prefixes of the keys that the library and its tools publish for their own use.
-_INTERNAL_PREFIXES: Final = ("kvstore.", "antientropy.", ABSENT_MEMBERS_KEY)
+#: The prefix of the keys that a sharded node publishes for its own use.
+_INTERNAL_PREFIX: Final = "antientropy."
 
 
 class EventHistory:
@@ -59,7 +59,7 @@ class EventHistory:
 
 
 def _is_shown(key: str) -> bool:
-    return key == ApplicationState.HEALTH or (key[:1].islower() and not key.startswith(_INTERNAL_PREFIXES))
+    return key == ApplicationState.HEALTH or (key[:1].islower() and not key.startswith(_INTERNAL_PREFIX))
 
 
 def _truncate(value: str | None) -> str | None:

@@ -1,4 +1,4 @@
-"""A small replicated key-value store that embeds the gossiper and the repair service.
+"""A small key-value store: an :class:`antientropy.ShardedNode` with a client protocol and a command line.
 
 The public names are imported lazily, so that ``kvstore --help`` does not have to import gRPC.
 """
@@ -9,9 +9,8 @@ from importlib import import_module
 
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to import than this package.
 if TYPE_CHECKING:
-    from gossiper_tools.kvstore.client import AsyncKeyValueClient, KeyValue, KeyValueClient
+    from gossiper_tools.kvstore.client import AsyncKeyValueClient, Consistency, KeyValue, KeyValueClient, Mutation
     from gossiper_tools.kvstore.config import KvStoreConfig
-    from gossiper_tools.kvstore.coordinator import Consistency, Mutation
     from gossiper_tools.kvstore.errors import KvStoreError
     from gossiper_tools.kvstore.node import KvStoreNode
 
@@ -28,13 +27,13 @@ __all__ = [
 
 _MODULES_BY_NAME = {
     "AsyncKeyValueClient": "client",
-    "Consistency": "coordinator",
+    "Consistency": "client",
     "KeyValue": "client",
     "KeyValueClient": "client",
     "KvStoreConfig": "config",
     "KvStoreError": "errors",
     "KvStoreNode": "node",
-    "Mutation": "coordinator",
+    "Mutation": "client",
 }
 
 

@@ -20,7 +20,7 @@ from gossiper.errors import GossipError
 from gossiper_tools.kvstore.config import CLIENTS_PORT, KvStoreConfig, load_config
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.errors import KvStoreError
-from gossiper_tools.kvstore.limits import LOCAL_NODES_MAX
+from gossiper_tools.kvstore.limits import LOCAL_NODES_MAX, REPAIR_PERIOD_SECONDS
 from peerkit.cli import (
     CommandGroup,
     configure_logging,
@@ -54,7 +54,7 @@ consistency_option = click.option(
     type=click.Choice(["local", "quorum"]),
     default="quorum",
     show_default=True,
-    help="local: read only this node's replica. quorum: read a majority of the replicas and use the newest row.",
+    help="local: read only this node's partitions. quorum: read a majority of the replicas and use the newest row.",
 )
 
 
@@ -111,7 +111,7 @@ Exit status:
 )
 @click.version_option(package_name="gossiper")
 def kvstore() -> None:
-    """A small replicated key-value store."""
+    """A small sharded and replicated key-value store."""
 
 
 def _add_settings_options(command: _F) -> _F:
@@ -129,7 +129,7 @@ def _build_setting_option(setting: Field[Any]) -> Callable[[_F], _F]:
     if setting.default not in (MISSING, None, ()):
         default = f"{setting.default:.12g}" if isinstance(setting.default, float) else setting.default
         help_text += f"  [default: {default}]"
-    option_type = {"int": int, "float": float}.get(str(setting.type), str)
+    option_type = {"int": int, "int | None": int, "float": float}.get(str(setting.type), str)
     multiple = setting.default == ()
     return click.option(name, metavar=setting.metadata["metavar"], type=option_type, multiple=multiple, help=help_text)
 
@@ -167,6 +167,7 @@ def serve(
     """Run one node in the foreground.
 
     SIGTERM or Ctrl-C shuts the node down cleanly, and a second signal aborts it. Logs are written to standard error.
+    The exit status is 0 after a shutdown or a decommission, and 1 if the node has failed or was removed.
     """  # noqa: DOC501 - This docstring is the --help text.
     overrides = {key: value for key, value in options.items() if value not in (None, ())}
     if "seeds" in overrides:
@@ -209,13 +210,21 @@ Examples:
     help="Directory for the data of all nodes. By default, the data is deleted on exit.",
 )
 @click.option("--base-port", type=click.IntRange(0, 65_000), metavar="P", help="First port to use (see below).")
+@click.option(
+    "--repair-period-seconds",
+    type=float,
+    default=REPAIR_PERIOD_SECONDS,
+    metavar="SECONDS",
+    help=f"Time between repairs. With 0, only nodetool repairs a node.  [default: {REPAIR_PERIOD_SECONDS:g}]",
+)
 @click.option("--interval-seconds", type=float, default=1.0, hidden=True)  # Tests shorten the gossip interval.
 @log_options("info")
 @output_option
 def cluster(*, data_dir: Path | None, output: str, **options: Any) -> int:
     """Run a local cluster until Ctrl-C.
 
-    Each node runs in its own process. A web page shows the nodes and lets you kill, pause or isolate them.
+    Each node runs in its own process, and each row is stored on three of them. A web page shows the nodes and lets you
+    kill, pause or isolate them.
     """  # noqa: DOC201 - This docstring is the --help text.
     from gossiper_tools.kvstore.devcluster.command import run_cluster
 
@@ -259,7 +268,7 @@ def _show_version(key: str, version: int, output: str) -> None:
 @output_option
 def get(*, key: str, consistency: str, node: str, timeout_seconds: float, output: str) -> None:
     """Print the value of KEY."""
-    from gossiper_tools.kvstore.coordinator import Consistency
+    from gossiper_tools.kvstore.client import Consistency
     from gossiper_tools.kvstore.jsonl import row_to_json
 
     with connect(node, timeout_seconds) as client:
@@ -304,7 +313,7 @@ def delete(*, key: str, node: str, timeout_seconds: float, output: str) -> None:
 @output_option
 def scan(*, limit: int, tombstones: bool, consistency: str, node: str, timeout_seconds: float, output: str) -> None:
     """Print rows in token order, as tab-separated keys and values."""
-    from gossiper_tools.kvstore.coordinator import Consistency
+    from gossiper_tools.kvstore.client import Consistency
     from gossiper_tools.kvstore.jsonl import escape_bytes, row_to_json
 
     with connect(node, timeout_seconds) as client:

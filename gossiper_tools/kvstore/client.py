@@ -1,25 +1,26 @@
 """Clients for the key-value store: the blocking :class:`KeyValueClient` and :class:`AsyncKeyValueClient` for asyncio.
 
-A client connects to a single node, and any node can coordinate any request. Both clients raise subclasses of
+A client connects to a single node, and any node can coordinate any request. Both clients raise
 :class:`~gossiper_tools.kvstore.errors.KvStoreError` with a one-line message.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, Self
 
 import grpc
 
-from gossiper_tools.kvstore.coordinator import Consistency, Mutation
-from gossiper_tools.kvstore.errors import InvalidRequestError
+from antientropy.errors import Reason
+from antientropy.limits import KEYS_PER_REQUEST_MAX, REQUEST_BYTES_MAX
+from gossiper_tools.kvstore.errors import REASON_KEY, KvStoreError, UnreachableError
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import check_key, check_mutations, error_from_rpc
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, merge_options
+from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, describe_connection_error, merge_options
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials
@@ -28,6 +29,38 @@ from peerkit.tls.settings import SecuritySettings, load_credentials
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 #: The deadline of an entire scan. The node also applies its own timeout to each page.
 SCAN_SECONDS_MAX: Final = 3_600.0
+
+
+class Consistency(Enum):
+    """The consistency level of a read, which determines how many replicas must respond."""
+
+    LOCAL = "local"
+    """Read only the connected node. This may miss recent writes, and fails for a key that the node does not hold."""
+    QUORUM = "quorum"
+    """Read a majority of the key's replicas and return the newest row."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mutation:
+    """A put or delete requested by a client. The node assigns its version.
+
+    Args:
+        key: The key, 1 to 503 bytes long.
+        value: The new value, at most 512 KiB long. It must be empty if ``deleted`` is True.
+        deleted: Whether to delete the key.
+
+    Example:
+        >>> from gossiper_tools.kvstore import Mutation
+        >>> Mutation(b"city", b"Paris")
+        Mutation(key=b'city', value=b'Paris', deleted=False)
+        >>> Mutation(b"lake", deleted=True)
+        Mutation(key=b'lake', value=b'', deleted=True)
+    """
+
+    key: bytes
+    value: bytes = b""
+    deleted: bool = False
+
 
 _CONSISTENCY_TO_PB: Final = {
     Consistency.LOCAL: pb.CONSISTENCY_LOCAL,
@@ -54,14 +87,20 @@ class KeyValue:
 
 
 def _build_write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
-    check_mutations(mutations)
+    # The node checks everything else. A message beyond gRPC's limit would not reach it, and would look like overload.
+    size_bytes = sum(len(item.key) + len(item.value) for item in mutations)
+    if len(mutations) > KEYS_PER_REQUEST_MAX or size_bytes > REQUEST_BYTES_MAX:
+        raise KvStoreError(
+            f"a write may have at most {KEYS_PER_REQUEST_MAX} mutations and {REQUEST_BYTES_MAX} bytes of keys and "
+            f"values, got {len(mutations)} and {size_bytes}",
+            Reason.INVALID_REQUEST,
+        )
     return pb.WriteRequest(
         mutations=[pb.Mutation(key=item.key, value=item.value, deleted=item.deleted) for item in mutations]
     )
 
 
 def _build_get_request(key: bytes, consistency: Consistency) -> pb.GetRequest:
-    check_key(key)
     return pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[consistency])
 
 
@@ -95,7 +134,7 @@ def _load_credentials(settings: dict[str, Any]) -> Tls | None:
     try:
         return load_credentials(SecuritySettings(**settings))
     except TlsError as error:
-        raise InvalidRequestError(str(error)) from None
+        raise KvStoreError(str(error)) from None
 
 
 @contextmanager
@@ -104,7 +143,25 @@ def _translate_errors(address: str) -> Iterator[None]:
     try:
         yield
     except grpc.RpcError as error:  # This includes the errors of grpc.aio.
-        raise error_from_rpc(address, error) from None
+        raise _convert_error(address, error) from None
+
+
+def _convert_error(address: str, error: grpc.RpcError) -> KvStoreError:
+    code: grpc.StatusCode = error.code()
+    details: str = error.details() or ""
+    # Both error types return (key, value) pairs, but the gRPC stubs declare different types for them.
+    metadata: Iterable[tuple[str, str | bytes]] = error.trailing_metadata() or ()  # type: ignore[assignment]
+    if reason := next((str(value) for key, value in metadata if key == REASON_KEY), ""):
+        return KvStoreError(details, reason)
+    if code is grpc.StatusCode.UNAVAILABLE:
+        return UnreachableError(f"cannot reach {address}: {describe_connection_error(details)}")
+    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return UnreachableError(f"timed out waiting for {address}; the node may be overloaded or paused")
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        return UnreachableError(f"{address} is not a kvstore client port; use the one that `kvstore serve` logs")
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+        return KvStoreError(details, Reason.OVERLOADED)
+    return KvStoreError(f"{address} returned {code.name}: {details}")
 
 
 class KeyValueClient:
@@ -112,9 +169,8 @@ class KeyValueClient:
 
     Use it as a context manager, or call :meth:`close` when you are done. It connects on the first request.
 
-    Requests fail with a subclass of :class:`KvStoreError`: ``UnreachableError`` if the node does not respond,
-    ``InvalidRequestError`` if a key or value exceeds a limit in :mod:`gossiper_tools.kvstore.limits`, or the error
-    that the node raised.
+    Requests fail with :class:`KvStoreError`, whose ``reason`` is the node's reason code. If the node does not respond,
+    the error is its subclass ``UnreachableError``.
 
     Args:
         address: The ``host:port`` of a node's client listener.
@@ -124,7 +180,7 @@ class KeyValueClient:
             :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 
     Raises:
-        InvalidRequestError: The secret or the certificate cannot be loaded.
+        KvStoreError: The secret or the certificate cannot be loaded.
 
     Example:
         This example needs a running cluster, such as the one that ``kvstore cluster`` starts.
@@ -165,7 +221,7 @@ class KeyValueClient:
         """Store a value, and wait until a majority of the replicas have it on disk.
 
         Args:
-            key: The key, 1 to 480 bytes long.
+            key: The key, 1 to 503 bytes long.
             value: The value, at most 512 KiB long.
 
         Returns:
@@ -191,7 +247,7 @@ class KeyValueClient:
         return self.write((Mutation(key, deleted=True),))
 
     def write(self, mutations: Sequence[Mutation]) -> int:
-        """Apply several mutations in order, and wait until a majority of the replicas have them on disk.
+        """Apply the last mutation of each key, and wait until a majority of its replicas have it on disk.
 
         The call is not a transaction: a reader may see some of the mutations before the others.
 
@@ -202,13 +258,12 @@ class KeyValueClient:
             The version of the last mutation.
 
         Raises:
-            InvalidRequestError: A limit was exceeded. Nothing was written.
-            NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was written.
-            KvStoreError: The write failed or timed out. It may still take effect.
+            KvStoreError: The write failed or timed out. It may still take effect, unless the ``reason`` is
+                ``invalid_request``.
         """
         request = _build_write_request(mutations)
         with _translate_errors(self.address):
-            return self._stub.Write(request, timeout=self._timeout_seconds).last_version
+            return self._stub.Write(request, timeout=self._timeout_seconds).version
 
     def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
         """Read the newest value of a key.
@@ -238,7 +293,7 @@ class KeyValueClient:
 
         Args:
             rows_max: The maximum number of rows, or 0 for no limit.
-            consistency: Whether to read a majority of the replicas, or only the replica of the connected node. Use
+            consistency: Whether to read a majority of the replicas, or only the partitions of the connected node. Use
                 ``LOCAL`` to compare replicas.
             include_tombstones: Whether to include deleted rows.
 
@@ -258,7 +313,7 @@ class KeyValueClient:
             call.cancel()
 
     def _describe(self) -> pb.DescribeNodeResponse:
-        """Fetch the node's row counts and its view of the replicas, for the local cluster and the demo."""
+        """Fetch the node's row count and its view of the cluster, for the local cluster and the demo."""
         with _translate_errors(self.address):
             return self._stub.DescribeNode(pb.DescribeNodeRequest(), timeout=self._timeout_seconds)
 
@@ -276,7 +331,7 @@ class AsyncKeyValueClient:
             :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 
     Raises:
-        InvalidRequestError: The secret or the certificate cannot be loaded.
+        KvStoreError: The secret or the certificate cannot be loaded.
 
     Example:
         >>> import asyncio
@@ -326,7 +381,7 @@ class AsyncKeyValueClient:
         """Store a value, and wait until a majority of the replicas have it on disk.
 
         Args:
-            key: The key, 1 to 480 bytes long.
+            key: The key, 1 to 503 bytes long.
             value: The value, at most 512 KiB long.
 
         Returns:
@@ -352,7 +407,7 @@ class AsyncKeyValueClient:
         return await self.write((Mutation(key, deleted=True),))
 
     async def write(self, mutations: Sequence[Mutation]) -> int:
-        """Apply several mutations in order, and wait until a majority of the replicas have them on disk.
+        """Apply the last mutation of each key, and wait until a majority of its replicas have it on disk.
 
         The call is not a transaction: a reader may see some of the mutations before the others.
 
@@ -363,12 +418,11 @@ class AsyncKeyValueClient:
             The version of the last mutation.
 
         Raises:
-            InvalidRequestError: A limit was exceeded. Nothing was written.
-            NotEnoughReplicasError: Fewer than a majority of the replicas are alive. Nothing was written.
-            KvStoreError: The write failed or timed out. It may still take effect.
+            KvStoreError: The write failed or timed out. It may still take effect, unless the ``reason`` is
+                ``invalid_request``.
         """
         reply: pb.WriteResponse = await self._call("Write", _build_write_request(mutations))
-        return reply.last_version
+        return reply.version
 
     async def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
         """Read the newest value of a key.
@@ -396,7 +450,7 @@ class AsyncKeyValueClient:
 
         Args:
             rows_max: The maximum number of rows, or 0 for no limit.
-            consistency: Whether to read a majority of the replicas, or only the replica of the connected node. Use
+            consistency: Whether to read a majority of the replicas, or only the partitions of the connected node. Use
                 ``LOCAL`` to compare replicas.
             include_tombstones: Whether to include deleted rows.
 

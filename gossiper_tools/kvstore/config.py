@@ -9,10 +9,11 @@ Durations and sizes are plain numbers, with the unit in the name of the setting.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from antientropy.limits import REPLICATION_FACTOR_MAX, SCRUB_PERIOD_SECONDS
 from gossiper.core.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore.limits import (
     MAP_BYTES_DEFAULT,
@@ -21,8 +22,6 @@ from gossiper_tools.kvstore.limits import (
     REPAIR_BYTES_PER_SECOND,
     REPAIR_PERIOD_SECONDS,
     REPAIR_PERIOD_SECONDS_MIN,
-    REPLICATION_FACTOR_MAX,
-    SCRUB_PERIOD_SECONDS,
     SCRUB_PERIOD_SECONDS_MIN,
 )
 from peerkit.settings import SettingsError, build, read_toml
@@ -44,8 +43,6 @@ WEB_PORT: Final = 7300
 CLUSTER_NAME: Final = "kvstore"
 #: The name of the store's only keyspace.
 KEYSPACE: Final = "kv"
-#: The gossip key for a node's checkpoint time (see :mod:`gossiper_tools.kvstore.bootstrap`). Changes are not pushed.
-ROWS_COMPLETE_UNTIL_KEY: Final = "kvstore.rows-whole-until"
 
 _DAY_SECONDS: Final = 86_400.0
 _YEAR_SECONDS: Final = 366 * _DAY_SECONDS
@@ -76,7 +73,8 @@ class KvStoreConfig:
         replace_without_majority: Whether to replace the node even if a majority of the nodes are down. If they are
             only partitioned away, both sides accept writes that the other never sees.
         rejoin: Whether the node may rejoin a cluster that it has left.
-        replication_factor: The intended number of nodes. A majority of them must acknowledge each write.
+        replication_factor: The number of copies of each row in a new cluster. By default, it is 3 for a new cluster,
+            and otherwise the cluster's. A node with another value than the cluster's is rejected.
         request_timeout_seconds: The time allowed for a majority to acknowledge a write or to respond to a read.
         map_bytes_max: The maximum size of the row store on disk, in bytes.
         interval_seconds: The time between gossip rounds.
@@ -86,7 +84,8 @@ class KvStoreConfig:
         plaintext: Whether anyone who can connect may read and write all rows, without encryption.
         tls: The directory that holds the node's own certificate, as created by ``gossiper tls node``.
         tls_roles: The roles of certificates that were issued by another tool, as ``URI=CLUSTER/ROLE`` entries.
-        repair_period_seconds: The time between scheduled repairs of each range, or 0 to repair only on request.
+        repair_period_seconds: The time between scheduled repairs of each partition, or 0 to repair only on request.
+            With 0, a node that was down does not catch up by itself either.
         repair_window: The local time of day, as ``HH:MM-HH:MM``, during which scheduled repairs may start.
         repair_bytes_per_second: The maximum rate at which repairs stream data, or 0 for no limit.
         scrub_period_seconds: The duration of one scrub, which reads and verifies every row, or 0 to disable scrubbing.
@@ -99,8 +98,8 @@ class KvStoreConfig:
         >>> from pathlib import Path
         >>> from gossiper_tools.kvstore import KvStoreConfig
         >>> config = KvStoreConfig(data_dir=Path("data"), listen_peers="127.0.0.2:7000", seeds=("127.0.0.1:7000",))
-        >>> config.replication_factor
-        3
+        >>> config.listen_clients
+        '127.0.0.1:9042'
     """
 
     data_dir: Path = field(
@@ -138,7 +137,9 @@ class KvStoreConfig:
         "both sides accept writes that the other never sees.",
     )
     rejoin: bool = _setting(False, "", "Rejoin a cluster that this node has left.")
-    replication_factor: int = _setting(3, "N", "Intended number of nodes. A majority of N must acknowledge each write.")
+    replication_factor: int | None = _setting(
+        None, "N", "Number of copies of each row in a new cluster.  [default: the cluster's, or 3]"
+    )
     request_timeout_seconds: float = _setting(5.0, "SECONDS", "How long a read or write waits for a majority.")
     map_bytes_max: int = _setting(MAP_BYTES_DEFAULT, "BYTES", "Maximum size of the row store on disk.")
     interval_seconds: float = _setting(1.0, "SECONDS", "Gossip interval.")
@@ -164,7 +165,9 @@ class KvStoreConfig:
         (), "URI=CLUSTER/ROLE,...", "Roles for SPIFFE ids issued by another tool. Ids that are not listed get no role."
     )
     repair_period_seconds: float = _setting(
-        REPAIR_PERIOD_SECONDS, "SECONDS", "Time between scheduled repairs of each range. 0 disables scheduled repairs."
+        REPAIR_PERIOD_SECONDS,
+        "SECONDS",
+        "Time between scheduled repairs. 0 disables them, and catching up after an outage.",
     )
     repair_window: str | None = _setting(None, "HH:MM-HH:MM", "Start scheduled repairs only in this local time window.")
     repair_bytes_per_second: float = _setting(
@@ -200,7 +203,7 @@ class KvStoreConfig:
             ("scrub_period_seconds", SCRUB_PERIOD_SECONDS_MIN, _YEAR_SECONDS, "0 (off) or "),
         ):
             value = getattr(self, key)
-            if not minimum <= value <= maximum and not (zero_hint and value == 0):
+            if value is not None and not minimum <= value <= maximum and not (zero_hint and value == 0):
                 errors.append(f"{key}: must be {zero_hint}between {minimum:.10g} and {maximum:.0f}, got {value}")
         return errors + self._find_window_errors()
 
@@ -241,11 +244,8 @@ class KvStoreConfig:
             ]
         return []
 
-    def gossip_config(self, *, metadata: Mapping[str, str] | None = None) -> GossipConfig:
+    def gossip_config(self) -> GossipConfig:
         """Build the configuration of the node's gossiper.
-
-        Args:
-            metadata: The values to publish at startup, in addition to the ``metadata`` of the ``gossip`` setting.
 
         Returns:
             The gossip settings.
@@ -261,9 +261,8 @@ class KvStoreConfig:
         values |= {
             "listen": self.listen_peers,
             "data_dir": self.data_dir / "gossip",
-            "quiet_keys": (ROWS_COMPLETE_UNTIL_KEY,),
             "replace_needs_majority": not self.replace_without_majority,
-            # A node that is down may hold rows that have since been deleted, so only an operator may remove it.
+            # A dead node keeps its partitions, and only a node that gossip remembers can be replaced.
             "forget_seconds": 0,
         }
         settings_by_key = {**origins, "data_dir": "data_dir", "replace_needs_majority": "replace_without_majority"}
@@ -274,8 +273,7 @@ class KvStoreConfig:
             if key in values
         ]:
             raise SettingsError(errors)
-        config = build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
-        return replace(config, metadata={**dict(config.metadata), **metadata}) if metadata else config
+        return build(GossipConfig, {**self.gossip, **values}, source="gossip", origins=origins)
 
     def repair_config(self) -> RepairConfig:
         """Build the configuration of the node's repair service.
@@ -284,12 +282,9 @@ class KvStoreConfig:
             The repair settings.
         """
         from antientropy.config import RepairConfig
-        from gossiper_tools.kvstore.versions import version_at, version_to_seconds
 
         return RepairConfig(
             data_dir=self.data_dir / "repair",
-            version_at=version_at,
-            version_time=version_to_seconds,
             scrub_period_seconds=self.scrub_period_seconds,
             bytes_per_second=self.repair_bytes_per_second or None,
         )

@@ -14,11 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final
 
-from gossiper_tools.kvstore.client import KeyValue, KeyValueClient
-from gossiper_tools.kvstore.coordinator import Mutation
-from gossiper_tools.kvstore.errors import InputError, InvalidRequestError, KvStoreError
-from gossiper_tools.kvstore.limits import KEY_BYTES_MAX, MUTATIONS_BYTES_MAX, VALUE_BYTES_MAX
-from gossiper_tools.kvstore.wire import check_mutations
+from antientropy.limits import KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX
+from gossiper_tools.kvstore.client import KeyValue, KeyValueClient, Mutation
+from gossiper_tools.kvstore.errors import InputError, KvStoreError
 
 #: The maximum length of an input line: the largest key and value with every byte escaped, plus the field names.
 _LINE_BYTES_MAX: Final = (VALUE_BYTES_MAX + KEY_BYTES_MAX) * 6 + 4096
@@ -64,22 +62,18 @@ def load_file(client: KeyValueClient, path: Path) -> int:
     except OSError as error:
         raise InputError(f"cannot read {path}: {error.strerror}") from None
     except KvStoreError as error:
-        raise type(error)(f"{error} ({rows_written:,} rows were written)") from None
+        raise type(error)(f"{error} ({rows_written:,} rows were written)", error.reason) from None
     return rows_written
 
 
-def _split_into_batches(rows: Iterator[tuple[str, Mutation]]) -> Iterator[list[Mutation]]:
+def _split_into_batches(rows: Iterator[Mutation]) -> Iterator[list[Mutation]]:
     """Group rows into batches that each fit in one call. If a row is invalid, yield the rows before it and raise."""
     batch: list[Mutation] = []
     batch_bytes = 0
     try:
-        for location, row in rows:
-            try:
-                check_mutations((row,))
-            except InvalidRequestError as error:
-                raise InputError(f"{location}: {error}") from None
+        for row in rows:
             row_bytes = len(row.key) + len(row.value)
-            if len(batch) >= _BATCH_ROWS or batch_bytes + row_bytes > MUTATIONS_BYTES_MAX:
+            if len(batch) >= _BATCH_ROWS or batch_bytes + row_bytes > REQUEST_BYTES_MAX:
                 yield batch
                 batch, batch_bytes = [], 0
             batch.append(row)
@@ -92,8 +86,8 @@ def _split_into_batches(rows: Iterator[tuple[str, Mutation]]) -> Iterator[list[M
         yield batch
 
 
-def _read_rows(file: IO[bytes], path: Path) -> Iterator[tuple[str, Mutation]]:
-    """Yield the location (``path:line``) and the mutation of each row in a file."""
+def _read_rows(file: IO[bytes], path: Path) -> Iterator[Mutation]:
+    """Yield the mutation of each row in a file."""
     line_number = 0
     while line := file.readline(_LINE_BYTES_MAX + 1):
         line_number += 1
@@ -106,13 +100,23 @@ def _read_rows(file: IO[bytes], path: Path) -> Iterator[tuple[str, Mutation]]:
             record = json.loads(line)
             if not isinstance(record, dict):
                 raise InputError(f"{location}: expected a JSON object, got {type(record).__name__}")
-            deleted = record.get("deleted") is True
-            value = b"" if deleted else _decode_field(record, "value", location)
-            yield location, Mutation(_decode_field(record, "key", location), value, deleted)
+            yield _parse_row(record, location)
         except (binascii.Error, UnicodeEncodeError) as error:
             raise InputError(f"{location}: {error}") from None
         except (ValueError, RecursionError) as error:
             raise InputError(f"{location}: invalid JSON: {error}") from None
+
+
+def _parse_row(record: dict[str, Any], location: str) -> Mutation:
+    deleted = record.get("deleted") is True
+    value = b"" if deleted else _decode_field(record, "value", location)
+    key = _decode_field(record, "key", location)
+    # The node would reject the whole batch, and could not name the line.
+    if not 1 <= len(key) <= KEY_BYTES_MAX:
+        raise InputError(f"{location}: a key must be 1 to {KEY_BYTES_MAX} bytes long, got {len(key)}")
+    if len(value) > VALUE_BYTES_MAX:
+        raise InputError(f"{location}: a value must be at most {VALUE_BYTES_MAX} bytes long, got {len(value)}")
+    return Mutation(key, value, deleted)
 
 
 def _decode_field(record: dict[str, Any], name: str, location: str) -> bytes:

@@ -12,12 +12,13 @@ import stat
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
 from gossiper_tools.kvstore.config import KvStoreConfig
-from gossiper_tools.kvstore.errors import StartError
-from gossiper_tools.kvstore.node import KvStoreNode, describe_process
+from gossiper_tools.kvstore.errors import KvStoreError, StartError
+from gossiper_tools.kvstore.node import KvStoreNode
 from peerkit.files import replace_file
 from peerkit.logs import get_logger
 
@@ -31,11 +32,10 @@ _SIGNAL_STATUS_BASE: Final = 128
 
 
 def run_node(config: KvStoreConfig, *, ready_file: Path | None, stop_on_stdin_eof: bool) -> None:
-    """Run a node until it receives a stop signal.
+    """Run a node until it receives a stop signal or has been decommissioned.
 
     Raises:
-        KvStoreError: The node cannot start.
-        GossipError: The gossiper stopped, for example because the node was removed from the cluster.
+        KvStoreError: The node cannot start or has failed, for example because it was removed from the cluster.
     """
     # Each connection uses a file descriptor, and the default soft limit is only low for compatibility with select().
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -53,8 +53,15 @@ async def _serve(config: KvStoreConfig, ready_file: Path | None, stop_on_stdin_e
     for signal_number in _STOP_SIGNALS:
         loop.add_signal_handler(signal_number, _on_signal, signal_number, stop_requested)
     node = KvStoreNode(config)
+
+    def handle_command(command: str) -> None:
+        """Isolate the node from its peers or reconnect it, at the request of a local cluster."""
+        if command in {"cut off", "heal"} and start_task.done():
+            _log.warning("received the command %r from the parent process", command)
+            node.gossiper.cut_off(cut=command == "cut off")
+
     if stop_on_stdin_eof:
-        _watch_stdin(loop, stop_requested, node.handle_command)
+        _watch_stdin(loop, stop_requested, handle_command)
     owned_files: list[Path] = []
 
     def on_locked() -> None:
@@ -85,14 +92,18 @@ async def _serve(config: KvStoreConfig, ready_file: Path | None, stop_on_stdin_e
 
 
 async def _wait_for_stop(node: KvStoreNode, stop_task: asyncio.Task[bool]) -> None:
-    """Wait until a stop is requested or the gossiper stops on its own."""
-    gossiper_task = asyncio.create_task(node.wait_stopped(), name="kvstore-gossip-ended")
+    """Wait until a stop is requested or the node has left the cluster.
+
+    Raises:
+        KvStoreError: The node has failed.
+    """
+    node_task = asyncio.create_task(node.sharded.wait_stopped(), name="kvstore-node-stopped")
     try:
-        await asyncio.wait({stop_task, gossiper_task}, return_when=asyncio.FIRST_COMPLETED)
-        if gossiper_task.done():
-            await gossiper_task
+        await asyncio.wait({stop_task, node_task}, return_when=asyncio.FIRST_COMPLETED)
+        if node_task.done() and (failure := node_task.result()) is not None:
+            raise KvStoreError(failure)
     finally:
-        gossiper_task.cancel()
+        node_task.cancel()
 
 
 def _on_signal(signal_number: int, stop_requested: asyncio.Event) -> None:
@@ -135,8 +146,16 @@ def _watch_stdin(
 def _write_ready_file(path: Path | None, node: KvStoreNode) -> None:
     if path is None:
         return
+    description = {
+        **asdict(node.addresses),
+        "pid": os.getpid(),
+        "cluster_name": node.config.cluster_name,
+        "host_id": node.gossiper.host_id,
+        "generation": node.gossiper.generation,
+        "data_dir": str(node.config.data_dir),
+    }
     try:
-        replace_file(path, json.dumps(describe_process(node)).encode() + b"\n")
+        replace_file(path, json.dumps(description).encode() + b"\n")
     except OSError as error:
         raise StartError(f"cannot write the ready file {path}: {error.strerror or error}") from None
 

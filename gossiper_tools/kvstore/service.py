@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import grpc
 
-from antientropy.core.rows import Row
-from gossiper_tools.kvstore.bootstrap import NodeStore
-from gossiper_tools.kvstore.coordinator import Consistency, Coordinator, Placement
-from gossiper_tools.kvstore.errors import InvalidRequestError, KvStoreError, OverloadedError, StoppingError
-from gossiper_tools.kvstore.limits import PAGE_BYTES_MAX, SCANS_MAX, SCANS_PER_HOST_MAX
+from antientropy import RequestError, ShardedNode
+from antientropy.errors import Reason
+from gossiper_tools.kvstore.errors import REASON_KEY
+from gossiper_tools.kvstore.limits import MESSAGE_BYTES_MAX, MESSAGE_ROWS_MAX, SCANS_MAX, SCANS_PER_HOST_MAX
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
-from gossiper_tools.kvstore.wire import abort, check_key, mutations_from_pb, rows_to_pb
 from peerkit.rpc.admission import get_peer_host
 from peerkit.tracing import span
 
@@ -27,26 +25,41 @@ if TYPE_CHECKING:  # ServicerContext is generic only in the type stubs.
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
-_CONSISTENCY_FROM_PB: Final[dict[int, Consistency]] = {
-    pb.CONSISTENCY_UNSPECIFIED: Consistency.QUORUM,
-    pb.CONSISTENCY_LOCAL: Consistency.LOCAL,
-    pb.CONSISTENCY_QUORUM: Consistency.QUORUM,
+#: The gRPC status of a failed request. It is UNAVAILABLE for all other reasons, where another node may succeed.
+_STATUS_BY_REASON: Final = {
+    Reason.INVALID_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,
+    Reason.WRITE_TIMEOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
+    Reason.READ_TIMEOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
+    Reason.STORAGE: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    Reason.OVERLOADED: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    Reason.TOO_OLD: grpc.StatusCode.FAILED_PRECONDITION,
 }
+#: The maximum length of a status message. HTTP/2 trailers are limited to 8 KiB, beyond which the status is lost.
+_DETAIL_CHARACTERS_MAX: Final = 1_000
+
+
+async def _abort(context: _Context, error: RequestError) -> NoReturn:
+    """Abort a call with an error's gRPC status, message and reason code."""
+    details = str(error)
+    if len(details) > _DETAIL_CHARACTERS_MAX:
+        details = f"{details[:_DETAIL_CHARACTERS_MAX]}..."
+    status = _STATUS_BY_REASON.get(error.reason, grpc.StatusCode.UNAVAILABLE)
+    await context.abort(status, details, trailing_metadata=((REASON_KEY, error.reason.value),))
+    raise AssertionError("unreachable: context.abort() always raises")
 
 
 def _rpc_handler(
     method: Callable[[KeyValueService, _Request], Awaitable[_Response]],
 ) -> Callable[[KeyValueService, _Request, _Context], Awaitable[_Response]]:
-    """Wrap a method as a traced gRPC handler that checks for shutdown and converts KvStoreError into a status."""
+    """Wrap a method as a traced gRPC handler that converts a RequestError into a status."""
 
     @wraps(method)
     async def handler(service: KeyValueService, request: _Request, context: _Context) -> _Response:
         with _start_span(method.__name__, context):
             try:
-                service.check_running()
                 return await method(service, request)
-            except KvStoreError as error:
-                await abort(context, error)
+            except RequestError as error:
+                await _abort(context, error)
 
     return handler
 
@@ -56,13 +69,15 @@ def _start_span(method: str, context: _Context) -> AbstractContextManager[Any]:
 
 
 class KeyValueService(pb_grpc.KeyValueServiceServicer):
-    """Validates client requests and passes them to the coordinator."""
+    """Passes client requests to a sharded node, which validates them. It is also that node's ``application``.
 
-    def __init__(self, coordinator: Coordinator, placement: Callable[[], Placement], store: NodeStore) -> None:
-        self._coordinator = coordinator
-        self._get_placement = placement
-        self._store = store
-        self._rejection_message = ""
+    Args:
+        get_node: Returns the node. It is called only for a request.
+    """
+
+    def __init__(self, get_node: Callable[[], ShardedNode]) -> None:
+        self._get_node = get_node
+        self._stop_reason = ""
         self._scan_counts: Counter[str] = Counter()
         """The number of scans in progress, keyed by client host."""
 
@@ -70,68 +85,80 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
         """Add this service to ``server``."""
         pb_grpc.add_KeyValueServiceServicer_to_server(self, server)
 
-    def stop(self, message: str = "this node is shutting down; connect to another node") -> None:
-        """Reject new calls with ``message``, but let calls in progress finish. Stopping again has no effect."""
-        self._rejection_message = self._rejection_message or message
+    async def stop_serving(self, reason: str) -> None:
+        """Reject new calls because the node is ``reason``, such as "draining", but let calls in progress finish."""
+        self._stop_reason = self._stop_reason or reason
 
-    def check_running(self) -> None:
-        """Check that the service still accepts calls.
-
-        Raises:
-            StoppingError: :meth:`stop` has been called.
-        """
-        if self._rejection_message:
-            raise StoppingError(self._rejection_message)
+    def _get_serving_node(self) -> ShardedNode:
+        if self._stop_reason:
+            raise RequestError(Reason.STOPPING, f"this node is {self._stop_reason}; connect to another node")
+        return self._get_node()
 
     @_rpc_handler
-    async def Write(self, request: pb.WriteRequest) -> pb.WriteResponse:  # noqa: N802 - generated name
-        """Apply a sequence of mutations."""
-        mutations = mutations_from_pb(request)
-        first_version = await self._coordinator.write(mutations)
-        return pb.WriteResponse(first_version=first_version, last_version=first_version + len(mutations) - 1)
+    async def Write(self, request: pb.WriteRequest) -> pb.WriteResponse:  # noqa: N802 - generated name, as all below
+        """Apply the last mutation of each key."""
+        node = self._get_serving_node()
+        if not request.mutations:
+            raise RequestError(Reason.INVALID_REQUEST, "a write must contain at least one mutation")
+        values: dict[bytes, bytes | None] = {}
+        for mutation in request.mutations:
+            if mutation.deleted and mutation.value:
+                message = f"a delete must not have a value, got {len(mutation.value)} bytes"
+                raise RequestError(Reason.INVALID_REQUEST, message)
+            values[mutation.key] = None if mutation.deleted else mutation.value
+        versions = await node.write(values)
+        return pb.WriteResponse(version=versions[request.mutations[-1].key])
 
     @_rpc_handler
-    async def Get(self, request: pb.GetRequest) -> pb.GetResponse:  # noqa: N802 - generated name
+    async def Get(self, request: pb.GetRequest) -> pb.GetResponse:  # noqa: N802
         """Read the newest value of a key."""
-        check_key(request.key)
-        row = await self._coordinator.read(request.key, _parse_consistency(request.consistency))
+        (row,) = await self._get_serving_node().read([request.key], local=_is_local(request.consistency))
         if row is None:
             return pb.GetResponse()
         return pb.GetResponse(found=not row.deleted, value=row.value, version=row.version)
 
     @_rpc_handler
-    async def DescribeNode(self, _request: pb.DescribeNodeRequest) -> pb.DescribeNodeResponse:  # noqa: N802 - generated name
-        """Describe this node and its view of the replicas."""
-        placement = self._get_placement()
+    async def DescribeNode(self, _request: pb.DescribeNodeRequest) -> pb.DescribeNodeResponse:  # noqa: N802
+        """Describe this node and its view of the cluster."""
+        node = self._get_serving_node()
         return pb.DescribeNodeResponse(
-            replicas=[
-                pb.ReplicaView(endpoint=endpoint, alive=endpoint in placement.alive) for endpoint in placement.endpoints
-            ],
-            row_count=self._store.row_count,
-            tombstone_count=self._store.tombstone_count,
+            alive_count=sum(map(node.is_member_alive, node.roster.members)),
+            is_settled=node.status().is_idle and not node.gossiper.not_ready_reason(),
+            row_count=node.store.row_count,
         )
 
-    async def Scan(self, request: pb.ScanRequest, context: _Context) -> AsyncIterator[pb.ScanResponse]:  # noqa: N802 - generated name
+    async def Scan(self, request: pb.ScanRequest, context: _Context) -> AsyncIterator[pb.ScanResponse]:  # noqa: N802
         """Stream rows in (token, key) order."""
         try:
             with _start_span("Scan", context), self._track_scan(get_peer_host(context.peer())):
-                async for rows in self._start_scan(request):
-                    for chunk in split_into_chunks(rows):
-                        yield pb.ScanResponse(rows=rows_to_pb(chunk))
-        except KvStoreError as error:
-            await abort(context, error)
+                node, is_local = self._get_serving_node(), _is_local(request.consistency)
+                response, size_bytes, row_count = pb.ScanResponse(), 0, 0
+                async for row in node.scan(local=is_local, tombstones=request.include_tombstones):
+                    response.rows.add(key=row.key, version=row.version, value=row.value, deleted=row.deleted)
+                    size_bytes += len(row.key) + len(row.value)
+                    row_count += 1
+                    if row_count == request.rows_max:
+                        break
+                    if size_bytes >= MESSAGE_BYTES_MAX or len(response.rows) >= MESSAGE_ROWS_MAX:
+                        yield response
+                        response, size_bytes = pb.ScanResponse(), 0
+                if response.rows:
+                    yield response
+        except RequestError as error:
+            await _abort(context, error)
 
     @contextmanager
     def _track_scan(self, host: str) -> Iterator[None]:
         """Count a scan against the concurrency limits for the duration of the block.
 
         Raises:
-            OverloadedError: Too many scans are in progress, either in total or for ``host``.
+            RequestError: Too many scans are in progress, either in total or for ``host``.
         """
         if self._scan_counts.total() >= SCANS_MAX or self._scan_counts[host] >= SCANS_PER_HOST_MAX:
-            raise OverloadedError(
+            raise RequestError(
+                Reason.OVERLOADED,
                 f"too many concurrent scans ({self._scan_counts.total()} in total, {self._scan_counts[host]} "
-                f"from {host}); try again later"
+                f"from {host}); try again later",
             )
         self._scan_counts[host] += 1
         try:
@@ -140,29 +167,8 @@ class KeyValueService(pb_grpc.KeyValueServiceServicer):
             self._scan_counts[host] -= 1
             self._scan_counts += Counter()  # Drops the hosts whose count is zero.
 
-    def _start_scan(self, request: pb.ScanRequest) -> AsyncIterator[Sequence[Row]]:
-        self.check_running()
-        return self._coordinator.scan(
-            rows_max=request.rows_max,
-            consistency=_parse_consistency(request.consistency),
-            include_tombstones=request.include_tombstones,
-        )
 
-
-def split_into_chunks(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """Split rows into chunks that each fit in a gRPC message, which a page merged from several replicas may not."""
-    start = size_bytes = 0
-    for index, row in enumerate(rows):
-        size_bytes += len(row.key) + len(row.value)
-        if size_bytes >= PAGE_BYTES_MAX:
-            yield rows[start : index + 1]
-            start, size_bytes = index + 1, 0
-    if start < len(rows):
-        yield rows[start:]
-
-
-def _parse_consistency(value: int) -> Consistency:
-    consistency = _CONSISTENCY_FROM_PB.get(value)
-    if consistency is None:
-        raise InvalidRequestError(f"unknown consistency level {value}; expected LOCAL or QUORUM")
-    return consistency
+def _is_local(consistency: int) -> bool:
+    if consistency not in {pb.CONSISTENCY_UNSPECIFIED, pb.CONSISTENCY_LOCAL, pb.CONSISTENCY_QUORUM}:
+        raise RequestError(Reason.INVALID_REQUEST, f"unknown consistency level {consistency}; expected LOCAL or QUORUM")
+    return consistency == pb.CONSISTENCY_LOCAL

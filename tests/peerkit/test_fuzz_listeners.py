@@ -12,7 +12,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -26,13 +26,12 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from kv_nodes import InProcessNodes, create_client
 
+from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.repair.rpc.codec import hash_replicas
 from antientropy.v1 import admin_pb2 as repair_admin
 from antientropy.v1 import repair_pb2
 from gossiper.v1 import admin_pb2, gossip_pb2
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
-from gossiper_tools.kvstore.errors import NotEnoughReplicasError
-from gossiper_tools.kvstore.membership import SCHEMA_VERSION
 from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server
 from peerkit.rpc.safe_parse import get_request_parser
@@ -51,7 +50,6 @@ SERVICES: Final = {
     "peers": (
         gossip_pb2.DESCRIPTOR.services_by_name["GossipService"],
         repair_pb2.DESCRIPTOR.services_by_name["RepairPeerService"],
-        kvstore_pb2.DESCRIPTOR.services_by_name["ReplicaService"],
     ),
 }
 #: The methods that are not fuzzed, because they would stop the node or its gossip.
@@ -76,7 +74,7 @@ NUMBERS: Final = (
     2**64 - 1,
 )
 STRINGS: Final = (
-    *("", "a", "kv", "STATUS", "HOST_ID", "SCHEMA", "NORMAL", "shutdown,true", "LEFT,1", "removed,x,9", "test"),
+    *("", "a", "kv", "STATUS", "HOST_ID", DIGEST_KEY, "NORMAL", "shutdown,true", "LEFT,1", "removed,x,9", "test"),
     *("\x1b[2J\x07", "a\nb", "\u202eevil", "\0", "ü" * 64, "x" * 300, "%s%n", "{}", "127.0.0.1:9", "[::1]:9", "-:1"),
 )
 FLOATS: Final = (0.0, 0.01, 0.5, -1.0, 1e308, float("inf"), float("-inf"), float("nan"))
@@ -256,7 +254,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     listener: str, route: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     direct_caller = DirectCaller()
-    for module in ("gossiper_tools.kvstore.environment", "antientropy.cluster.node"):
+    for module in ("gossiper_tools.kvstore.node", "antientropy.cluster.node"):
         monkeypatch.setattr(f"{module}.new_server", direct_caller.new_server)
     rng, tally, failures = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
     methods = [
@@ -264,7 +262,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     ]
     async with InProcessNodes(tmp_path) as nodes:
         is_plaintext = route == "direct"  # A direct call has no certificate.
-        node = await nodes.start("1", plaintext=is_plaintext)
+        (node,) = await nodes.start_cluster("1", plaintext=is_plaintext)
         valid_values, tls = build_valid_values(node), node.gossiper.credentials
         async with open_raw_channel(getattr(node.addresses, listener), tls) as channel:
 
@@ -283,11 +281,8 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
 
             for _ in range(INPUT_COUNT // 5 // CONCURRENCY):
                 await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
-        # A well-formed message on the peer port can add a replica. Writes then lack a majority.
-        has_new_replica = listener == "peers" and node.membership.placement().replication_factor > 1
         async with AsyncKeyValueClient(node.addresses.clients, plaintext=is_plaintext) as client:
-            with pytest.raises(NotEnoughReplicasError) if has_new_replica else nullcontext():
-                assert await client.put(b"city", b"Paris") > 0
+            assert await client.put(b"city", b"Paris") > 0
     tracebacks = [record.getMessage() + str(record.exc_info[1]) for record in caplog.records if record.exc_info]
     assert not failures, (failures[:3], tracebacks[:3])
     assert not tracebacks
@@ -307,7 +302,7 @@ async def test_fabricated_members_do_not_count_toward_the_quorum_of_a_write(tmp_
                 endpoint=f"127.0.0.1:{port}", interval_ms=1000, heartbeat=1, states_version=16
             )
             state.generation = node.gossiper.generation
-            state.values.add(key="SCHEMA", version=16, value=SCHEMA_VERSION)
+            state.values.add(key=DIGEST_KEY, version=16, value="0" * 16)
             state.values.add(key="STATUS", version=16, value="NORMAL")
         async with open_raw_channel(node.addresses.peers, node.gossiper.credentials) as channel:
             deliver = gossip_pb2.DESCRIPTOR.services_by_name["GossipService"].methods_by_name["Deliver"]

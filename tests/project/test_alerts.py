@@ -28,7 +28,7 @@ CASES = [
     ("HandoffIsBlocked", "antientropy_handoff_blocked", ZERO, ONE),
     ("PartitionsAreLost", "antientropy_partitions_lost", ZERO, ONE),
     ("RepairIsLate", "antientropy_ranges_stalled", ZERO, ONE),
-    ("DiskWritesFail", "kvstore_commit_failures_total", ONE, RISING),
+    ("DiskWritesFail", "antientropy_commit_failures_total", ONE, RISING),
 ]
 
 

@@ -68,8 +68,9 @@ def test_tables_are_compared_and_repaired(open_page: OpenPage) -> None:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Start the command of `make cluster` with three nodes on free ports. It writes to ``terminal`` in ``tmp_path``."""
-    options = ["--nodes", "3", "--base-port", "0", "--interval-seconds", "0.1"]
+    """Start the command of `make cluster` on free ports. It writes to ``terminal`` in ``tmp_path``."""
+    (arguments,) = re.findall(r"kvstore cluster (.*) \$\(ARGS\)", (ROOT / "Makefile").read_text())
+    options = [*arguments.split(), "--base-port", "0", "--interval-seconds", "0.1"]
     with (
         (tmp_path / "terminal").open("wb") as terminal,
         subprocess.Popen(
@@ -85,11 +86,6 @@ def cluster(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         process.send_signal(signal.SIGINT)
 
 
-def omit_last_two_nodes(documented: str) -> str:
-    """Remove the lines about node4 and node5, which the test does not start."""
-    return re.sub(r"(?m)^.*127\.0\.0\.1:700[34].*\n", "", documented)
-
-
 @pytest.mark.timeout(180)
 def test_killed_node_is_explained_and_repaired(
     cluster: subprocess.Popen[bytes],
@@ -98,7 +94,6 @@ def test_killed_node_is_explained_and_repaired(
     eventually: Eventually,
 ) -> None:
     guide, terminal = open_page("start.md"), tmp_path / "terminal"
-    guide.remaining = [(command, omit_last_two_nodes(documented)) for command, documented in guide.remaining]
     eventually(lambda: "Ctrl-C" in terminal.read_text(), "the cluster has started", 120)
     assert_output_matches(guide.take("make cluster")[1], terminal.read_text())
     nodes = re.findall(r"(?m)^ +node\d +(\S+) +(\S+) +(\d+)$", terminal.read_text())

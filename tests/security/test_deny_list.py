@@ -375,7 +375,7 @@ async def test_every_port_rejects_a_denied_holder_on_an_open_connection_and_afte
     calls = [
         ("node", "peers", "/gossiper.v1.GossipService/Echo"),
         ("node", "peers", METHODS["Close"].path),
-        ("node", "peers", "/kvstore.v1.ReplicaService/ApplyRows"),
+        ("node", "peers", METHODS["Write"].path),
         ("client", "clients", "/kvstore.v1.KeyValueService/DescribeNode"),
         ("operator", "clients", HEALTH_CHECK),
         ("operator", "admin", "/gossiper.v1.GossipAdminService/GetNodeInfo"),

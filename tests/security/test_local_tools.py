@@ -14,6 +14,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from antientropy import RequestError
 from antientropy.stores.lmdb import LmdbRowStore
 from gossiper.cli.main import main as gossiper
 from gossiper_tools.kvstore import cli
@@ -21,7 +22,7 @@ from gossiper_tools.kvstore.client import KeyValue
 from gossiper_tools.kvstore.devcluster import command
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import LocalNode
-from gossiper_tools.kvstore.errors import InputError, OverloadedError
+from gossiper_tools.kvstore.errors import InputError
 from gossiper_tools.kvstore.jsonl import load_file
 from gossiper_tools.kvstore.limits import SCANS_PER_HOST_MAX
 from gossiper_tools.kvstore.service import KeyValueService
@@ -75,11 +76,11 @@ def test_load_rejects_an_endless_line(tmp_path: Path) -> None:
 
 
 def test_one_host_cannot_take_all_scans() -> None:
-    service = KeyValueService(Mock(), Mock(), Mock())
+    service = KeyValueService(Mock())
     with ExitStack() as scans:
         for _ in range(SCANS_PER_HOST_MAX):
             scans.enter_context(service._track_scan("127.0.0.2"))
-        with pytest.raises(OverloadedError):
+        with pytest.raises(RequestError, match="scans"):
             scans.enter_context(service._track_scan("127.0.0.2"))
         scans.enter_context(service._track_scan("127.0.0.3"))
 

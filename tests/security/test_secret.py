@@ -29,7 +29,7 @@ from gossiper.cli.main import main as run_gossiper
 from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient, KvStoreConfig, KvStoreNode
 from gossiper_tools.kvstore.cli import main as run_kvstore
 from gossiper_tools.kvstore.config import load_config
-from gossiper_tools.kvstore.errors import InvalidRequestError, UnreachableError
+from gossiper_tools.kvstore.errors import KvStoreError, UnreachableError
 from peerkit.settings import SettingsError
 from peerkit.tls.notices import NOTICE
 from peerkit.tls.secret import KeyMaterial
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 SECRET: Final = "9f2c47d1e8b3a6505c1d7e94f0a2b8c36d4e1f7a09b5c2d8e3f6a1470c9d5b82"
 OTHER: Final = "4b8e0d73a1c95f26e7d2b04a8c6f1395d0e7a3b2c84f6915ab3d7e0c2f58a1d6"
 WAIT_SECONDS: Final = 60
-SETTINGS_ERRORS: Final = (ConfigError, antientropy.ConfigError, SettingsError, InvalidRequestError)
+SETTINGS_ERRORS: Final = (ConfigError, antientropy.ConfigError, SettingsError, KvStoreError)
 
 Start = Callable[..., Awaitable[AsyncGossiper]]
 

@@ -89,7 +89,7 @@ def test_three_rolling_restarts_rotate_the_secret_under_load(
                     assert node.wait() == 0
                     wait_for_load()
                     node.start()
-                    eventually(lambda: all(node.alive_count() == 3 and node.is_serving_reads() for node in nodes))
+                    eventually(lambda: all(node.alive_count() == 3 and node.describe().is_settled for node in nodes))
                     load.add(node)
                     wait_for_load()
         finally:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -16,9 +16,8 @@ from typing import Any, Self
 import pytest
 from commands import CommandResult, run_nodetool
 
-from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreNode
+from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreError, KvStoreNode
 from gossiper_tools.kvstore.devcluster.children import reserve_port
-from gossiper_tools.kvstore.environment import Environment
 
 LISTENERS = ("peers", "clients", "admin")
 
@@ -60,8 +59,8 @@ class InProcessNodes:
         }
         return KvStoreConfig(**options)
 
-    async def start(self, name: str, *, wall_clock: Callable[[], float] = time.time, **settings: Any) -> KvStoreNode:
-        node = KvStoreNode(self.build_config(name, **settings), environment=Environment(wall_clock=wall_clock))
+    async def start(self, name: str, **settings: Any) -> KvStoreNode:
+        node = KvStoreNode(self.build_config(name, **settings))
         await node.start()
         self._running[name] = node
         return node
@@ -71,11 +70,21 @@ class InProcessNodes:
 
     async def start_cluster(self, *names: str, **settings: Any) -> list[KvStoreNode]:
         """Start the nodes, with the first one as the seed, and wait until they all consider each other ready."""
-        settings = {"seeds": (self.get_address(names[0]),), "replication_factor": len(names), **settings}
+        settings = {"seeds": (self.get_address(names[0]),), "replication_factor": min(len(names), 3), **settings}
         nodes = await asyncio.gather(*(self.start(name, **settings) for name in names))
         await self.wait_until_alive(*nodes)
-        await wait_until(lambda: not any(node.membership.placement().awaiting_rows for node in nodes))
+        await self.wait_until_settled(*nodes)
         return nodes
+
+    async def wait_until_settled(self, *nodes: KvStoreNode) -> None:
+        """Wait until the nodes are ready and the only members, and no partition is moving."""
+
+        def is_settled(node: KvStoreNode) -> bool:
+            roster = node.sharded.roster
+            is_agreed = len(roster.members) == len(nodes) and roster == nodes[0].sharded.roster
+            return is_agreed and node.sharded.status().is_idle and not node.gossiper.not_ready_reason()
+
+        await wait_until(lambda: all(map(is_settled, nodes)))
 
     async def wait_until_alive(self, *nodes: KvStoreNode) -> None:
         expected = {node.gossiper.endpoint for node in nodes}
@@ -88,6 +97,14 @@ class InProcessNodes:
 
 def create_client(node: KvStoreNode) -> AsyncKeyValueClient:
     return AsyncKeyValueClient(node.addresses.clients)
+
+
+@contextmanager
+def fails_with(*reasons: str, match: str | None = None) -> Iterator[None]:
+    """Expect the block to raise a KvStoreError with one of the reason codes."""
+    with pytest.raises(KvStoreError, match=match) as caught:
+        yield
+    assert caught.value.reason in reasons, caught.value
 
 
 def get_alive_endpoints(node: KvStoreNode) -> set[str]:

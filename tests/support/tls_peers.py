@@ -25,8 +25,6 @@ from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper_tools.kvstore import AsyncKeyValueClient, KeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
-from gossiper_tools.kvstore.transport import ReplicaTransport
-from gossiper_tools.kvstore.v1 import kvstore_pb2
 from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.errors import NodetoolError
 from peerkit.rpc.admission import require_tls
@@ -213,7 +211,7 @@ async def ping_as(directory: Path | None, endpoint: str, method: str = "/a/Ping"
 
 Call = Callable[[], Awaitable[object]]
 CALLERS = (
-    *("gossip", "repair", "repair stream", "repair upload", "replica", "nodetool"),
+    *("gossip", "repair", "repair stream", "repair upload", "nodetool"),
     *("client", "client scan", "async client", "async scan"),
 )
 
@@ -234,9 +232,6 @@ async def make_call(world: World, caller: str, endpoint: str, directory: Path | 
         return lambda: drain(
             connection.response_stream("Send", repair_pb2.SendRequest(), DEADLINE_SECONDS, DEADLINE_SECONDS)
         )
-    if caller == "replica":
-        replicas = await stack.enter_async_context(closing_async(ReplicaTransport(tls)))
-        return lambda: replicas.call(endpoint, "ApplyRows", kvstore_pb2.ApplyRowsRequest(), DEADLINE_SECONDS)
     if caller == "nodetool":
         host, _, port = endpoint.rpartition(":")
         node = stack.enter_context(NodeClient(host, int(port), DEADLINE_SECONDS, SecuritySettings(**settings)))

@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -29,12 +30,14 @@ from peerkit.http import WebListener
 from peerkit.rpc.channels import ListenError
 
 _POLL_INTERVAL_SECONDS: Final = 0.1
-#: The settings that make every node a candidate for a role, so that the page has a leader to show. The store itself has
-#: no leader and ignores the role.
-_DEMO_ROLE_SETTINGS: Final = '[gossip.metadata]\nrole = "demo"\n'
+#: The role makes every node a candidate, so that the page has a leader to show. The store itself has no leader.
+_SETTINGS: Final = '[gossip]\nhost_id = "{host_id}"\nmetadata = {{role = "demo"}}\n'
+#: Host IDs determine the placement. Deriving them from the names puts a key on the same nodes in every run. With this
+#: namespace and five nodes, the first three hold the key of the tutorial.
+_HOST_ID_NAMESPACE: Final = uuid.UUID(int=16)
 #: The confirmation that is printed after each action.
 _ACTION_CONFIRMATIONS: Final = {
-    "start": "is starting; when it is up, run `nodetool repair` to send it the writes it missed",
+    "start": "is starting",
     "pause": "paused",
     "resume": "resumed",
     "cut off": "is cut off from its peers",
@@ -67,7 +70,7 @@ def run_cluster(*, nodes: int, data_dir: Path, base_port: int | None, as_json: b
         for node in cluster:
             node.check_unused()
         for node in cluster:
-            _configure_demo_role(node)
+            _write_settings(node)
         start_cluster(cluster)
         page = ClusterPage(cluster)
         address = f"http://{_listen(page, base_port).address}/"
@@ -84,16 +87,16 @@ def run_cluster(*, nodes: int, data_dir: Path, base_port: int | None, as_json: b
         stop_cluster(cluster)
 
 
-def _configure_demo_role(node: LocalNode) -> None:
-    """Give ``node`` a settings file that makes it a candidate for the role "demo".
+def _write_settings(node: LocalNode) -> None:
+    """Give ``node`` a settings file with its host ID and the role "demo".
 
     Raises:
         ChildError: The file cannot be written.
     """
-    path = node.settings["config"] = node.directory.absolute() / "demo-role.toml"
+    path = node.settings["config"] = node.directory.absolute() / "node.toml"
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(_DEMO_ROLE_SETTINGS)
+        path.write_text(_SETTINGS.format(host_id=uuid.uuid5(_HOST_ID_NAMESPACE, node.name)))
     except OSError as error:
         raise ChildError(f"cannot write {path}: {error.strerror}") from None
 

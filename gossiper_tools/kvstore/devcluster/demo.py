@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.progress import track
 
 from antientropy.v1 import admin_pb2, admin_pb2_grpc
-from gossiper_tools.kvstore.coordinator import Consistency, Mutation
+from gossiper_tools.kvstore.client import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
@@ -228,7 +228,7 @@ def run_demo(*, interval_seconds: float, rows: int) -> int:
         LocalNode(
             directory / f"node{number}",
             interval_seconds=interval_seconds,
-            repair_period_seconds=0,  # A scheduled repair would fix the third node too early.
+            repair_period_seconds=0,  # Otherwise the third node would catch up by itself.
             request_timeout_seconds=30,  # Requests can be slow on a busy machine.
         )
         for number in (1, 2, 3)

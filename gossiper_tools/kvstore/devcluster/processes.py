@@ -14,12 +14,14 @@ from typing import Final
 from gossiper.member.persistence import LOCK_NAME
 from gossiper_tools.kvstore.client import KeyValueClient
 from gossiper_tools.kvstore.config import KvStoreConfig
-from gossiper_tools.kvstore.coordinator import Consistency
 from gossiper_tools.kvstore.devcluster.children import READY_SECONDS_MAX, Child, ChildError, reserve_port, wait_until
 from gossiper_tools.kvstore.errors import KvStoreError
+from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 from peerkit.files import FileLock
 
 LISTENERS: Final = ("peers", "clients", "admin")
+#: The default replication factor, which a smaller cluster cannot have.
+_COPIES: Final = 3
 #: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.
 _EXTRA_STARTUP_INTERVALS: Final = 40.0
 
@@ -107,40 +109,39 @@ class LocalNode(Child):
 
     def client(self, *, timeout_seconds: float = 10.0) -> KeyValueClient:
         """Create a client for this node. Use it as a context manager."""
-        plaintext = bool(self.settings.get("plaintext"))
-        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, plaintext=plaintext)
+        credentials = {name: self.settings[name] for name in ("plaintext", "secret_file") if name in self.settings}
+        return KeyValueClient(self.clients, timeout_seconds=timeout_seconds, **credentials)
+
+    def describe(self) -> DescribeNodeResponse:
+        """Return the node's description of itself, which is empty if the request fails."""
+        with self.client(timeout_seconds=2.0) as client:
+            try:
+                return client._describe()  # noqa: SLF001 - internal
+            except KvStoreError:
+                return DescribeNodeResponse()
 
     def alive_count(self) -> int:
-        """Return how many replicas this node considers alive (including itself), or 0 if the request fails."""
-        with self.client(timeout_seconds=2.0) as client:
-            try:
-                return sum(replica.alive for replica in client._describe().replicas)  # noqa: SLF001 - internal
-            except KvStoreError:
-                return 0
-
-    def is_serving_reads(self) -> bool:
-        """Return True if the node's own replica answers a read, which it does once it has all of its rows."""
-        with self.client(timeout_seconds=2.0) as client:
-            try:
-                client.get(b"probe", consistency=Consistency.LOCAL)
-            except KvStoreError:
-                return False
-        return True
+        """Return how many members this node considers alive (including itself), or 0 if the request fails."""
+        return self.describe().alive_count
 
 
 def start_cluster(nodes: Sequence[LocalNode]) -> None:
-    """Start all nodes, with the first as the seed, and wait until each sees all the others and serves reads.
+    """Start all nodes, with the first as the seed, and wait until each sees all the others and has its partitions.
+
+    The replication factor is the default, or the number of nodes if that is lower, unless the settings have one.
 
     Raises:
         ChildError: A node failed to start.
     """
     for node in nodes:
-        node.settings |= {"seeds": [nodes[0].peers], "replication_factor": len(nodes)}
+        node.settings["seeds"] = [nodes[0].peers]
+        if len(nodes) < _COPIES:
+            node.settings.setdefault("replication_factor", len(nodes))
         node.start(wait=False)
     for node in nodes:
         node.wait_ready()
     wait_until(lambda: all(node.alive_count() == len(nodes) for node in nodes), "the nodes do not see each other")
-    wait_until(lambda: all(node.is_serving_reads() for node in nodes), "the nodes do not serve reads")
+    wait_until(lambda: all(node.describe().is_settled for node in nodes), "the nodes do not have their partitions")
 
 
 def stop_cluster(nodes: Sequence[LocalNode]) -> None:

@@ -15,15 +15,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'gossiper_tools/kvstore/v1/kvstore.proto\x12\nkvstore.v1\"C\n\x03Row\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\"7\n\x08Mutation\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x08\"7\n\x0cWriteRequest\x12\'\n\tmutations\x18\x01 \x03(\x0b\x32\x14.kvstore.v1.Mutation\"<\n\rWriteResponse\x12\x15\n\rfirst_version\x18\x01 \x01(\x06\x12\x14\n\x0clast_version\x18\x02 \x01(\x06\"G\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x17.kvstore.v1.Consistency\"<\n\x0bGetResponse\x12\r\n\x05\x66ound\x18\x01 \x01(\x08\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x06\"i\n\x0bScanRequest\x12\x10\n\x08rows_max\x18\x02 \x01(\x04\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x17.kvstore.v1.Consistency\x12\x1a\n\x12include_tombstones\x18\x04 \x01(\x08\"-\n\x0cScanResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.kvstore.v1.Row\"\x15\n\x13\x44\x65scribeNodeRequest\"m\n\x14\x44\x65scribeNodeResponse\x12)\n\x08replicas\x18\x07 \x03(\x0b\x32\x17.kvstore.v1.ReplicaView\x12\x11\n\trow_count\x18\x08 \x01(\x04\x12\x17\n\x0ftombstone_count\x18\t \x01(\x04\".\n\x0bReplicaView\x12\x10\n\x08\x65ndpoint\x18\x01 \x01(\t\x12\r\n\x05\x61live\x18\x02 \x01(\x08\"a\n\x0cReplicaEntry\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\x12\x10\n\x08\x65ndpoint\x18\x03 \x01(\t\x12\x1a\n\x12retired_generation\x18\x04 \x01(\x04\"^\n\x16\x44\x65scribeReplicaRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12.\n\x0creplica_list\x18\x02 \x03(\x0b\x32\x18.kvstore.v1.ReplicaEntry\"\xbf\x01\n\x17\x44\x65scribeReplicaResponse\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\x12\x10\n\x08is_empty\x18\x03 \x01(\x08\x12\x0e\n\x06origin\x18\x04 \x01(\t\x12\x0f\n\x07members\x18\x05 \x03(\t\x12.\n\x0creplica_list\x18\x06 \x03(\x0b\x32\x18.kvstore.v1.ReplicaEntry\x12\x18\n\x10purge_watermarks\x18\x07 \x01(\x0c\"N\n\x13ReadVersionsRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x12\x13\n\x0blist_digest\x18\x03 \x01(\t\"(\n\x14ReadVersionsResponse\x12\x10\n\x08versions\x18\x01 \x03(\x06\"J\n\x0fReadRowsRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\x12\x13\n\x0blist_digest\x18\x04 \x01(\t\"1\n\x10ReadRowsResponse\x12\x1d\n\x04rows\x18\x02 \x03(\x0b\x32\x0f.kvstore.v1.Row\"t\n\x10\x41pplyRowsRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x1d\n\x04rows\x18\x03 \x03(\x0b\x32\x0f.kvstore.v1.Row\x12\x16\n\x0eis_read_repair\x18\x04 \x01(\x08\x12\x13\n\x0blist_digest\x18\x05 \x01(\t\"\x13\n\x11\x41pplyRowsResponse\"a\n\x0fScanRowsRequest\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x11\n\tafter_key\x18\x04 \x01(\x0c\x12\x10\n\x08rows_max\x18\x05 \x01(\r\x12\x13\n\x0blist_digest\x18\x06 \x01(\t\"I\n\x10ScanRowsResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.kvstore.v1.Row\x12\x16\n\x0enext_after_key\x18\x02 \x01(\x0c*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x32\x97\x02\n\x0fKeyValueService\x12<\n\x05Write\x12\x18.kvstore.v1.WriteRequest\x1a\x19.kvstore.v1.WriteResponse\x12\x36\n\x03Get\x12\x16.kvstore.v1.GetRequest\x1a\x17.kvstore.v1.GetResponse\x12;\n\x04Scan\x12\x17.kvstore.v1.ScanRequest\x1a\x18.kvstore.v1.ScanResponse0\x01\x12Q\n\x0c\x44\x65scribeNode\x12\x1f.kvstore.v1.DescribeNodeRequest\x1a .kvstore.v1.DescribeNodeResponse2\x97\x03\n\x0eReplicaService\x12Q\n\x0cReadVersions\x12\x1f.kvstore.v1.ReadVersionsRequest\x1a .kvstore.v1.ReadVersionsResponse\x12\x45\n\x08ReadRows\x12\x1b.kvstore.v1.ReadRowsRequest\x1a\x1c.kvstore.v1.ReadRowsResponse\x12H\n\tApplyRows\x12\x1c.kvstore.v1.ApplyRowsRequest\x1a\x1d.kvstore.v1.ApplyRowsResponse\x12\x45\n\x08ScanRows\x12\x1b.kvstore.v1.ScanRowsRequest\x1a\x1c.kvstore.v1.ScanRowsResponse\x12Z\n\x0f\x44\x65scribeReplica\x12\".kvstore.v1.DescribeReplicaRequest\x1a#.kvstore.v1.DescribeReplicaResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'gossiper_tools/kvstore/v1/kvstore.proto\x12\nkvstore.v1\"C\n\x03Row\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\x06\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\"7\n\x08Mutation\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x08\"7\n\x0cWriteRequest\x12\'\n\tmutations\x18\x01 \x03(\x0b\x32\x14.kvstore.v1.Mutation\" \n\rWriteResponse\x12\x0f\n\x07version\x18\x01 \x01(\x06\"G\n\nGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12,\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x17.kvstore.v1.Consistency\"<\n\x0bGetResponse\x12\r\n\x05\x66ound\x18\x01 \x01(\x08\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07version\x18\x03 \x01(\x06\"i\n\x0bScanRequest\x12\x10\n\x08rows_max\x18\x02 \x01(\x04\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x17.kvstore.v1.Consistency\x12\x1a\n\x12include_tombstones\x18\x04 \x01(\x08\"-\n\x0cScanResponse\x12\x1d\n\x04rows\x18\x01 \x03(\x0b\x32\x0f.kvstore.v1.Row\"\x15\n\x13\x44\x65scribeNodeRequest\"R\n\x14\x44\x65scribeNodeResponse\x12\x13\n\x0b\x61live_count\x18\x01 \x01(\r\x12\x12\n\nis_settled\x18\x02 \x01(\x08\x12\x11\n\trow_count\x18\x03 \x01(\x04*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x01\x12\x16\n\x12\x43ONSISTENCY_QUORUM\x10\x02\x32\x97\x02\n\x0fKeyValueService\x12<\n\x05Write\x12\x18.kvstore.v1.WriteRequest\x1a\x19.kvstore.v1.WriteResponse\x12\x36\n\x03Get\x12\x16.kvstore.v1.GetRequest\x1a\x17.kvstore.v1.GetResponse\x12;\n\x04Scan\x12\x17.kvstore.v1.ScanRequest\x1a\x18.kvstore.v1.ScanResponse0\x01\x12Q\n\x0c\x44\x65scribeNode\x12\x1f.kvstore.v1.DescribeNodeRequest\x1a .kvstore.v1.DescribeNodeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gossiper_tools.kvstore.v1.kvstore_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONSISTENCY']._serialized_start=1722
-  _globals['_CONSISTENCY']._serialized_end=1811
+  _globals['_CONSISTENCY']._serialized_start=668
+  _globals['_CONSISTENCY']._serialized_end=757
   _globals['_ROW']._serialized_start=55
   _globals['_ROW']._serialized_end=122
   _globals['_MUTATION']._serialized_start=124
@@ -31,45 +31,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WRITEREQUEST']._serialized_start=181
   _globals['_WRITEREQUEST']._serialized_end=236
   _globals['_WRITERESPONSE']._serialized_start=238
-  _globals['_WRITERESPONSE']._serialized_end=298
-  _globals['_GETREQUEST']._serialized_start=300
-  _globals['_GETREQUEST']._serialized_end=371
-  _globals['_GETRESPONSE']._serialized_start=373
-  _globals['_GETRESPONSE']._serialized_end=433
-  _globals['_SCANREQUEST']._serialized_start=435
-  _globals['_SCANREQUEST']._serialized_end=540
-  _globals['_SCANRESPONSE']._serialized_start=542
-  _globals['_SCANRESPONSE']._serialized_end=587
-  _globals['_DESCRIBENODEREQUEST']._serialized_start=589
-  _globals['_DESCRIBENODEREQUEST']._serialized_end=610
-  _globals['_DESCRIBENODERESPONSE']._serialized_start=612
-  _globals['_DESCRIBENODERESPONSE']._serialized_end=721
-  _globals['_REPLICAVIEW']._serialized_start=723
-  _globals['_REPLICAVIEW']._serialized_end=769
-  _globals['_REPLICAENTRY']._serialized_start=771
-  _globals['_REPLICAENTRY']._serialized_end=868
-  _globals['_DESCRIBEREPLICAREQUEST']._serialized_start=870
-  _globals['_DESCRIBEREPLICAREQUEST']._serialized_end=964
-  _globals['_DESCRIBEREPLICARESPONSE']._serialized_start=967
-  _globals['_DESCRIBEREPLICARESPONSE']._serialized_end=1158
-  _globals['_READVERSIONSREQUEST']._serialized_start=1160
-  _globals['_READVERSIONSREQUEST']._serialized_end=1238
-  _globals['_READVERSIONSRESPONSE']._serialized_start=1240
-  _globals['_READVERSIONSRESPONSE']._serialized_end=1280
-  _globals['_READROWSREQUEST']._serialized_start=1282
-  _globals['_READROWSREQUEST']._serialized_end=1356
-  _globals['_READROWSRESPONSE']._serialized_start=1358
-  _globals['_READROWSRESPONSE']._serialized_end=1407
-  _globals['_APPLYROWSREQUEST']._serialized_start=1409
-  _globals['_APPLYROWSREQUEST']._serialized_end=1525
-  _globals['_APPLYROWSRESPONSE']._serialized_start=1527
-  _globals['_APPLYROWSRESPONSE']._serialized_end=1546
-  _globals['_SCANROWSREQUEST']._serialized_start=1548
-  _globals['_SCANROWSREQUEST']._serialized_end=1645
-  _globals['_SCANROWSRESPONSE']._serialized_start=1647
-  _globals['_SCANROWSRESPONSE']._serialized_end=1720
-  _globals['_KEYVALUESERVICE']._serialized_start=1814
-  _globals['_KEYVALUESERVICE']._serialized_end=2093
-  _globals['_REPLICASERVICE']._serialized_start=2096
-  _globals['_REPLICASERVICE']._serialized_end=2503
+  _globals['_WRITERESPONSE']._serialized_end=270
+  _globals['_GETREQUEST']._serialized_start=272
+  _globals['_GETREQUEST']._serialized_end=343
+  _globals['_GETRESPONSE']._serialized_start=345
+  _globals['_GETRESPONSE']._serialized_end=405
+  _globals['_SCANREQUEST']._serialized_start=407
+  _globals['_SCANREQUEST']._serialized_end=512
+  _globals['_SCANRESPONSE']._serialized_start=514
+  _globals['_SCANRESPONSE']._serialized_end=559
+  _globals['_DESCRIBENODEREQUEST']._serialized_start=561
+  _globals['_DESCRIBENODEREQUEST']._serialized_end=582
+  _globals['_DESCRIBENODERESPONSE']._serialized_start=584
+  _globals['_DESCRIBENODERESPONSE']._serialized_end=666
+  _globals['_KEYVALUESERVICE']._serialized_start=760
+  _globals['_KEYVALUESERVICE']._serialized_end=1039
 # @@protoc_insertion_point(module_scope)

@@ -14,12 +14,12 @@ import pytest
 from commands import CommandResult
 from hypothesis import given
 from hypothesis import strategies as st
+from kv_nodes import fails_with
 
 from gossiper_tools.kvstore.cli import main
-from gossiper_tools.kvstore.client import KeyValue
-from gossiper_tools.kvstore.coordinator import Mutation
+from gossiper_tools.kvstore.client import KeyValue, Mutation
 from gossiper_tools.kvstore.devcluster import demo
-from gossiper_tools.kvstore.errors import InputError, NotEnoughReplicasError
+from gossiper_tools.kvstore.errors import InputError, KvStoreError
 from gossiper_tools.kvstore.jsonl import escape_bytes, load_file, row_to_json
 from peerkit.files import FileLock
 
@@ -42,7 +42,7 @@ class RecordingClient:
 
     def write(self, mutations: Sequence[Mutation]) -> int:
         if self.fail_after is not None and len(self.batches) == self.fail_after:
-            raise NotEnoughReplicasError("needs 2 of 3 replicas, 1 alive")
+            raise KvStoreError("needs 2 of 3 replicas, 1 alive", "not_enough_replicas")
         self.batches.append(list(mutations))
         return 1
 
@@ -152,7 +152,6 @@ def test_unreachable_node_exits_with_5(run: Run) -> None:
         run(*command, "--node", address).assert_error(5, address, "refused")
     missing_file = run("load", "none.jsonl", "--node", address)
     missing_file.assert_error(1, "none.jsonl", "No such file")
-    run("get", "k" * 481).assert_error(1, "480", "481")
 
 
 def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
@@ -171,7 +170,8 @@ def test_non_string_values_are_stored_as_json(tmp_path: Path) -> None:
         (b'{"key": "x"}', "value_base64"),
         (b'{"key_base64": "!!", "value": ""}', "Only base64 data is allowed"),
         (b'{"key": "\\ud800", "value": ""}', "surrogate"),
-        (b'{"key": "%s", "value": ""}' % (b"k" * 481), "480.*481"),
+        (b'{"key": "%s", "value": ""}' % (b"k" * 504), "503.*504"),
+        pytest.param(b'{"key": "k", "value": "%s"}' % (b"v" * 524_289), "524288.*524289", id="large value"),
         (b"[" * 100_000, "invalid JSON"),
     ],
 )
@@ -193,7 +193,7 @@ def test_load_batches_are_limited_by_size(tmp_path: Path) -> None:
 def test_failed_load_reports_the_number_of_rows_written(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(f'{{"key": "k{n}", "value": ""}}\n' for n in range(1_100)))
-    with pytest.raises(NotEnoughReplicasError, match="1,000"):
+    with fails_with("not_enough_replicas", match="1,000"):
         load(path, RecordingClient(fail_after=2))
 
 

@@ -25,15 +25,15 @@ def test_options_override_the_file(tmp_path: Path) -> None:
     )
     config = load_config(file, {"cluster_name": "other"})
     assert (config.cluster_name, config.data_dir) == ("other", tmp_path / "data")
-    gossip = config.gossip_config(metadata={"SCHEMA": "1"})
+    gossip = config.gossip_config()
     assert (gossip.listen, gossip.seeds, gossip.min_members) == ("127.0.0.1:7000", ("10.0.0.1:7000",), 9)
     assert gossip.data_dir == tmp_path / "data" / "gossip"
-    assert gossip.metadata == {"SCHEMA": "1"}
+    assert config.replication_factor is None, "a node should adopt the factor of its cluster"
 
 
 def test_metadata_of_the_gossip_table_is_published(tmp_path: Path) -> None:
-    config = KvStoreConfig(data_dir=tmp_path, gossip={"metadata": {"role": "demo", "SCHEMA": "2"}})
-    assert config.gossip_config(metadata={"SCHEMA": "1"}).metadata == {"role": "demo", "SCHEMA": "1"}
+    config = KvStoreConfig(data_dir=tmp_path, gossip={"metadata": {"role": "demo"}})
+    assert config.gossip_config().metadata == {"role": "demo"}
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,6 @@ def test_listeners_cannot_share_a_port(tmp_path: Path) -> None:
 def test_repair_settings_are_passed_to_the_service_and_the_scheduler(tmp_path: Path) -> None:
     config = load_config(None, {"data_dir": tmp_path, "repair_bytes_per_second": 1e6})
     repair, schedule = config.repair_config(), config.scheduler_settings()
-    assert repair.version_at is not None
-    assert repair.version_time is not None
-    assert repair.version_time(repair.version_at(1_800_000_000.5)) == 1_800_000_000.5
     assert repair.bytes_per_second == 1e6
     assert (schedule.enabled, schedule.period_seconds) == (True, 3600)
     night_settings = {"data_dir": tmp_path, "repair_window": "22:00-06:00"}

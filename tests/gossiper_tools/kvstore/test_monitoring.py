@@ -46,8 +46,8 @@ def fetch(url: str) -> str:
 async def test_every_series_in_the_dashboard_and_alerts_has_a_value(tmp_path: Path) -> None:
     panels = list(find_expressions(json.loads((MONITORING_DIRECTORY / "dashboard.json").read_text())))
     groups = yaml.safe_load((MONITORING_DIRECTORY / "alerts.yml").read_text())["groups"]
-    # kvstore has neither shards nor jobs.
-    rules = list(find_expressions([group for group in groups if group["name"] not in {"sharding", "jobs"}]))
+    # kvstore has no jobs.
+    rules = list(find_expressions([group for group in groups if group["name"] != "jobs"]))
     ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
     settings: dict[str, Any] = {
         **ephemeral_ports,

@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import time
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import pytest
+from kv_nodes import fails_with, wait_until
 from raw_channels import open_member_channel
 
+from antientropy.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from gossiper_tools.kvstore import (
     AsyncKeyValueClient,
     Consistency,
-    KeyValueClient,
+    KeyValue,
     KvStoreConfig,
     KvStoreNode,
     Mutation,
 )
-from gossiper_tools.kvstore.environment import Environment
 from gossiper_tools.kvstore.errors import StartError, UnreachableError
+from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
+from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc
 
 EPHEMERAL_ADDRESS = "127.0.0.1:0"
 
@@ -40,36 +42,59 @@ def make_config(directory: Path, **options: object) -> KvStoreConfig:
     return KvStoreConfig(**settings)  # type: ignore[arg-type]  # the options vary by test
 
 
-async def test_node_serves_requests_and_publishes_its_state(tmp_path: Path) -> None:
+async def test_node_serves_requests_and_counts_its_rows(tmp_path: Path) -> None:
     async with KvStoreNode(make_config(tmp_path)) as node:
-        (member,) = node.gossiper.members()
-        assert member.get("RPC_READY") == "true"
-        assert 0 <= int(member.get("TOKENS") or "-1") < 2**64
         async with AsyncKeyValueClient(node.addresses.clients) as client:
-            last_version = await client.write(
-                [Mutation(b"a", b"1"), Mutation(b"b", b"2"), Mutation(b"a", deleted=True)]
-            )
-            assert await client.get(b"a") is None
-            stored_row = await client.get(b"b", consistency=Consistency.LOCAL)
-            assert stored_row is not None
-            assert (stored_row.value, stored_row.version) == (b"2", last_version - 1)
-            assert await client.put(b"c", b"3") > last_version
-            assert await client.delete(b"c") > last_version + 1
+            version = await client.write([Mutation(b"a", b"1"), Mutation(b"a", deleted=True), Mutation(b"b", b"2")])
+            assert await client.get(b"a") is None, "the last mutation of a key should win"
+            assert await client.get(b"b", consistency=Consistency.LOCAL) == KeyValue(b"b", b"2", version)
+            assert await client.put(b"c", b"3") < await client.delete(b"c")
             rows = [row async for row in client.scan(include_tombstones=True)]
             assert {row.key: row.deleted for row in rows} == {b"a": True, b"b": False, b"c": True}
-            with KeyValueClient(node.addresses.clients) as blocking_client:
-                description = await asyncio.to_thread(blocking_client._describe)
-            assert (description.row_count, description.tombstone_count) == (3, 2)
-            assert [replica.alive for replica in description.replicas] == [True]
+            assert [row.key async for row in client.scan()] == [b"b"]
             series = dict(node.gossiper.metrics.snapshot())
-            assert (series["kvstore_rows"], series["kvstore_tombstones"]) == (3, 2)
-            assert series["kvstore_commits_total"] >= 3
-            assert series["kvstore_rows_refused_total"] == series["kvstore_commit_failures_total"] == 0
+            assert (series["antientropy_rows"], series["antientropy_tombstones"]) == (3, 2)
+            assert series["antientropy_commits_total"] >= 3
+            assert series["antientropy_rows_rejected_total"] == series["antientropy_commit_failures_total"] == 0
         address = node.addresses.clients
     async with AsyncKeyValueClient(address) as client:
         with pytest.raises(UnreachableError):
             await client.get(b"b")
     await node.stop()
+
+
+async def test_scan_is_split_into_messages_and_stops_at_its_limit(tmp_path: Path) -> None:
+    async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        for number in range(10):  # Together they exceed the size of a gRPC message.
+            await client.put(b"large %d" % number, bytes(VALUE_BYTES_MAX))
+        await client.write([Mutation(b"deleted %d" % number, deleted=True) for number in range(100)])
+        keys = [row.key async for row in client.scan()]
+        assert len(set(keys)) == len(keys) == 10
+        assert [row.key async for row in client.scan(rows_max=3)] == keys[:3]
+
+
+async def test_invalid_request_is_rejected_and_writes_nothing(tmp_path: Path) -> None:
+    async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        for mutations in (
+            [Mutation(b"")],
+            [Mutation(bytes(KEY_BYTES_MAX + 1))],
+            [Mutation(b"key", bytes(VALUE_BYTES_MAX + 1))],
+            [Mutation(b"key", b"value", deleted=True)],
+            [Mutation(b"%d" % number) for number in range(1_000)],
+            [Mutation(b"%d" % number, bytes(VALUE_BYTES_MAX)) for number in range(10)],
+        ):
+            with fails_with("invalid_request"):
+                await client.write([Mutation(b"valid"), *mutations])
+        with fails_with("invalid_request"):
+            await client.write([])
+        with fails_with("invalid_request"):
+            await client.get(bytes(KEY_BYTES_MAX + 1))
+        async with open_member_channel(node.addresses.clients) as channel:
+            request = pb.GetRequest(key=b"key", consistency=cast("pb.Consistency.ValueType", 7))
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await kvstore_pb2_grpc.KeyValueServiceStub(channel).Get(request, timeout=10)
+        assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert node.store.row_count == 0
 
 
 async def test_malformed_requests_are_rejected_counted_and_logged_once(
@@ -78,7 +103,7 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
     async with KvStoreNode(make_config(tmp_path)) as node:
         metrics = node.gossiper.metrics
         for listener, method in (
-            ("peers", "/kvstore.v1.ReplicaService/ApplyRows"),
+            ("peers", "/antientropy.v1.RepairPeerService/Write"),
             ("peers", "/antientropy.v1.RepairPeerService/Compare"),
             ("clients", "/kvstore.v1.KeyValueService/Write"),
             ("admin", "/gossiper.v1.GossipAdminService/GetClusterView"),
@@ -98,17 +123,15 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
         assert metrics.value("gossiper_refused_total", reason="malformed") == 6
 
 
-async def test_load_is_published_immediately_and_tracks_the_store_size(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gossiper_tools.kvstore.announcer.CHECKPOINT_INTERVAL_SECONDS", 1.0)
+async def test_load_tracks_the_store_size(tmp_path: Path) -> None:
     async with KvStoreNode(make_config(tmp_path, interval_seconds=0.05)) as node:
 
         def get_load() -> float:
             (member,) = node.gossiper.members()
-            return float(member.get("LOAD") or "nan")
+            load = member.get("LOAD") or ""
+            return float(load) if load[:1].isdigit() else 0.0
 
-        assert get_load() > 0
+        await wait_until(get_load)
         initial_load = get_load()
         async with AsyncKeyValueClient(node.addresses.clients) as client:
             await client.write([Mutation(b"key%03d" % number, bytes(1000)) for number in range(500)])
@@ -128,26 +151,8 @@ async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str
         assert node.addresses.peers
 
 
-@pytest.mark.parametrize("hours", [-1, 1])
-async def test_writes_succeed_after_a_clock_jump(tmp_path: Path, hours: int) -> None:
-    async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
-        first_version = await client.put(b"city", b"Paris")
-    skewed_node = KvStoreNode(
-        make_config(tmp_path), environment=Environment(wall_clock=lambda: time.time() + 3600 * hours)
-    )
-    async with skewed_node as node, AsyncKeyValueClient(node.addresses.clients) as client:
-        assert await client.put(b"city", b"Rome") > first_version
-        stored_row = await client.get(b"city")
-        assert stored_row is not None
-        assert stored_row.value == b"Rome"
-
-
-def test_dead_replica_is_never_forgotten_by_a_timer(tmp_path: Path) -> None:
-    assert make_config(tmp_path).gossip_config().forget_seconds == 0
-
-
 async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     # This address is reserved for documentation, so it is never bound.
-    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="--listen-admin"):
+    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="listen_admin"):
         await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199", plaintext=True)).start()
     assert "plaintext" in caplog.text

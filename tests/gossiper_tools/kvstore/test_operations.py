@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 from commands import CommandResult
-from kv_nodes import InProcessNodes, create_client, get_alive_endpoints, wait_until
+from kv_nodes import InProcessNodes, create_client, fails_with, get_alive_endpoints, wait_until
 
-from gossiper_tools.kvstore import Consistency, KvStoreNode
-from gossiper_tools.kvstore.errors import BootstrappingError, StartError, StoppingError
+from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
+from gossiper_tools.kvstore.errors import StartError
 
 pytestmark = pytest.mark.slow
 
@@ -39,21 +39,19 @@ async def get_start_error(nodes: InProcessNodes, name: str, **settings: Any) -> 
 
 async def test_decommissioned_node_restarts_only_with_rejoin(nodes: InProcessNodes) -> None:
     first, second, third = await nodes.start_cluster("1", "2", "3")
-    decommission = await nodes.nodetool(third, "decommission")
+    (await nodes.nodetool(third, "decommission")).assert_error(1, "force")
+    decommission = await nodes.nodetool(third, "decommission", "--force")
     assert (decommission.status, decommission.err) == (0, "")
     assert "2 of 2" in decommission.out
     for other in (first, second):
         assert third.gossiper.endpoint not in await get_statuses(nodes, other)
     async with create_client(third) as client:
-        with pytest.raises(StoppingError, match="left"):
+        with fails_with("stopping"):
             await client.get(b"city")
     info = (await nodes.nodetool(third, "info", "--output", "json")).json
     assert (info["status"], info["serving"], info["gossip_active"]) == ("LEFT", False, False)
     async with create_client(second) as client:
         assert await client.put(b"city", b"Rome") > 0, "the remaining nodes must accept writes"
-    rejection = await nodes.nodetool(second, "decommission")
-    assert rejection.status == 1
-    assert "2 of 3 replicas, 1 alive" in rejection.err
 
     await nodes.stop("3")
     settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
@@ -66,11 +64,11 @@ async def test_removed_node_can_return_with_a_new_identity(nodes: InProcessNodes
     endpoint, host_id = third.gossiper.endpoint, third.gossiper.host_id
     rejection = await nodes.nodetool(first, "removenode", host_id)
     assert (rejection.status, rejection.out) == (1, "")
-    rejection.assert_error(1, endpoint, "down")
+    rejection.assert_error(1, "alive")
     await nodes.stop("3")
     removal = await nodes.nodetool(first, "removenode", host_id)
     assert removal == CommandResult(0, f"Removed {endpoint} (host ID {host_id})\n", "")
-    await wait_until(lambda: endpoint not in second.membership.replicas("kv"))
+    await wait_until(lambda: host_id not in second.sharded.roster.members)
     settings: dict[str, Any] = {"seeds": (first.gossiper.endpoint,), "replication_factor": 3}
     reason = await get_start_error(nodes, "3", **settings)
     assert all(keyword in reason for keyword in (host_id, "removed", first.gossiper.host_id))
@@ -78,15 +76,14 @@ async def test_removed_node_can_return_with_a_new_identity(nodes: InProcessNodes
     await nodes.wait_until_alive(first, second, await nodes.start("3", **settings))
 
 
-async def test_assassinate_rejects_a_live_node_unless_forced(nodes: InProcessNodes) -> None:
+async def test_node_with_another_replication_factor_is_rejected(nodes: InProcessNodes) -> None:
     first, second = await nodes.start_cluster("1", "2")
-    endpoint = second.gossiper.endpoint
-    rejection = await nodes.nodetool(first, "assassinate", endpoint)
-    assert rejection.status == 1
-    assert "--force" in rejection.err
-    assassination = await nodes.nodetool(first, "assassinate", "--force", endpoint)
-    assert assassination == CommandResult(0, f"Assassinated {endpoint}\n", "")
-    await nodes.wait_until_alive(first, second)  # A live node refutes its own removal.
+    seeds = (first.gossiper.endpoint,)
+    third = await nodes.start("3", seeds=seeds, replication_factor=None)
+    await nodes.wait_until_settled(first, second, third)
+    assert third.sharded.roster.replication_factor == 2
+    await nodes.stop("3")
+    assert "replication" in await get_start_error(nodes, "3", seeds=seeds, replication_factor=3)
 
 
 async def test_assassinate_rejects_an_unknown_endpoint(nodes: InProcessNodes) -> None:
@@ -106,14 +103,10 @@ async def test_replacement_node_receives_the_rows_of_the_dead_node(nodes: InProc
     assert "alive" in await get_start_error(nodes, "4", replace=second.gossiper.host_id, **settings)
     await nodes.stop("3")
     fourth = await nodes.start("4", replace=third.gossiper.host_id, **settings)
-    await nodes.wait_until_alive(first, second, fourth)
+    await nodes.wait_until_settled(first, second, fourth)
     async with create_client(fourth) as client:
-        row = None
-        while row is None:
-            try:
-                row = await client.get(b"city", consistency=Consistency.LOCAL)
-            except BootstrappingError:
-                await wait_until(lambda: fourth.store.row_count)
+        row = await client.get(b"city", consistency=Consistency.LOCAL)
+    assert row is not None
     assert row.value == b"Paris"
 
 
@@ -131,7 +124,7 @@ async def test_disablegossip_enablegossip_and_drain(nodes: InProcessNodes) -> No
 
         assert await nodes.nodetool(second, "drain") == CommandResult(0, "", "")
         await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
-        with pytest.raises(StoppingError, match="drained"):
+        with fails_with("stopping", match="draining"):
             await client.get(b"city", consistency=Consistency.LOCAL)
     assert "drained" in (await nodes.nodetool(second, "enablegossip")).err
 
@@ -153,9 +146,14 @@ async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> N
     assert (report["seeds"], report["added"]) == ([seed, "127.0.0.1:1"], ["127.0.0.1:1"])
 
 
-async def test_added_node_receives_the_existing_rows(nodes: InProcessNodes) -> None:
-    first, _ = await nodes.start_cluster("1", "2")
-    async with create_client(first) as client:
-        await client.put(b"city", b"Paris")
-    new_node = await nodes.start("3", seeds=(first.gossiper.endpoint,), replication_factor=2)
-    await wait_until(lambda: new_node.store.row_count)
+async def test_five_nodes_hold_three_copies_of_each_row(nodes: InProcessNodes) -> None:
+    cluster = await nodes.start_cluster("1", "2", "3", "4", "5", replication_factor=None)
+    keys = {b"key %d" % number for number in range(200)}
+    async with create_client(cluster[0]) as client:
+        await client.write([Mutation(key) for key in keys])
+        await wait_until(lambda: sum(node.store.row_count for node in cluster) == 3 * len(keys))
+        assert {row.key async for row in client.scan()} == keys
+        local_keys = {row.key async for row in client.scan(consistency=Consistency.LOCAL)}
+        assert local_keys == {key for key in keys if cluster[0].gossiper.endpoint in cluster[0].sharded.replicas(key)}
+        with fails_with("incomplete"):
+            await client.get(min(keys - local_keys), consistency=Consistency.LOCAL)

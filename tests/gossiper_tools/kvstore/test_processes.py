@@ -15,16 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from full_disk import build_file_size_limit_prefix
+from kv_nodes import fails_with
 
-from gossiper_tools.kvstore.client import KeyValue, KeyValueClient
-from gossiper_tools.kvstore.coordinator import Consistency, Mutation
-from gossiper_tools.kvstore.errors import (
-    KvStoreError,
-    NotEnoughReplicasError,
-    ReplicaFailureError,
-    StorageError,
-    UnreachableError,
-)
+from gossiper_tools.kvstore.client import Consistency, KeyValue, KeyValueClient, Mutation
+from gossiper_tools.kvstore.errors import KvStoreError, UnreachableError
 from gossiper_tools.nodetool.main import main
 
 if TYPE_CHECKING:
@@ -129,11 +123,11 @@ def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
         eventually(lambda: one.alive_count() == three.alive_count() == 3)
 
         three.send_command("cut off")
-        eventually(lambda: "'cut off'" in three.log)
+        eventually(lambda: (one.alive_count(), three.alive_count()) == (2, 1))
         client.put(b"city", b"Lyon")
         with three.client() as isolated_client:
             assert read_value(isolated_client, b"city", Consistency.LOCAL) != b"Lyon"
-            with pytest.raises(NotEnoughReplicasError, match=r"\b2\b.*\b3\b.*\b1\b"):
+            with fails_with("not_enough_replicas"):
                 isolated_client.put(b"city", b"Rome")
         three.send_command("heal")
         eventually(lambda: one.alive_count() == three.alive_count() == 3)
@@ -145,7 +139,7 @@ def test_cluster_survives_hangs_partitions_and_crashes_and_is_repaired(
         client.write([Mutation(b"key%03d" % number, deleted=True) for number in range(20, 30)])
         two.kill()
         eventually(lambda: one.alive_count() == 1)
-        with pytest.raises(NotEnoughReplicasError, match=r"\b2\b.*\b3\b.*\b1\b"):
+        with fails_with("not_enough_replicas"):
             client.put(b"city", b"Rome")
         assert read_value(client, b"city", Consistency.LOCAL) == b"Paris"
         generation = three.ready["generation"]
@@ -254,7 +248,7 @@ def test_full_disk_fails_writes_but_the_node_stays_up(
         return next(str(entry["health_reason"] or "") for entry in entries if entry["endpoint"] == two.peers)
 
     with one.client() as client:
-        with pytest.raises((StorageError, ReplicaFailureError)):
+        with fails_with("storage", "replica_failure"):
             fill_disk(client)
         eventually(lambda: "failing" in get_health_reason())
         assert two.alive_count() == 2, "the node must stay up and serve reads"

@@ -9,15 +9,15 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
-from kv_nodes import InProcessNodes, create_client, wait_until
+from kv_nodes import InProcessNodes, create_client, fails_with, wait_until
 
 from antientropy.core.rows import Row
+from antientropy.core.versions import version_at
 from antientropy.errors import ServiceStoppedError
 from antientropy.repair.models import RepairState, RepairUpdate
 from gossiper_tools.kvstore import Consistency, KvStoreNode, Mutation
 from gossiper_tools.kvstore.config import KEYSPACE
-from gossiper_tools.kvstore.errors import StartError, StorageError
-from gossiper_tools.kvstore.versions import version_at
+from gossiper_tools.kvstore.errors import StartError
 
 
 @pytest.fixture
@@ -29,14 +29,13 @@ async def nodes(tmp_path: Path) -> AsyncIterator[InProcessNodes]:
 async def start_diverged_nodes(nodes: InProcessNodes, **settings: object) -> list[KvStoreNode]:
     """Start two nodes, and give the first one 400 rows that the second lacks."""
     first, second = await nodes.start_cluster("1", "2", repair_period_seconds=0.0, **settings)
-    await wait_until(lambda: all(len(node.membership.ranges(KEYSPACE)) >= 2 for node in (first, second)))
     base_version = version_at(time.time() - 60)
     first.store.apply([Row(b"key%d" % number, base_version + number, bytes(200), False) for number in range(400)])
     return [first, second]
 
 
 async def run_repair(node: KvStoreNode) -> RepairUpdate:
-    async with aclosing(node.repair.repair(KEYSPACE)) as updates:
+    async with aclosing(node.sharded.repair_service.repair(KEYSPACE)) as updates:
         return [update async for update in updates][-1]
 
 
@@ -46,9 +45,9 @@ async def test_repair_streams_missing_rows_and_updates_the_metrics(nodes: InProc
     assert final_update.state is RepairState.COMPLETED, final_update.message
     assert (final_update.statistics.rows_moved, final_update.statistics.rows_optimal) == (400, 400)
     series = dict(second.gossiper.metrics.snapshot())
-    assert series["kvstore_rows"] == second.store.row_count == 400
+    assert series["antientropy_rows"] == second.store.row_count == 400
     assert series['antientropy_rows_moved_total{keyspace="kv"}'] == 400
-    assert all(summary.repaired_at is not None for summary in await second.repair.summarize(KEYSPACE))
+    assert all(summary.repaired_at is not None for summary in await second.sharded.repair_service.summarize(KEYSPACE))
     async with create_client(second) as client:
         await client.put(b"written", b"")
         assert (await run_repair(first)).state is RepairState.COMPLETED
@@ -74,7 +73,7 @@ async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
             assert row is not None
             assert row.value == value
         assert {row.key: row.value async for row in client.scan()} == rows
-        with pytest.raises(StorageError):
+        with fails_with("storage", "stopping"):
             await client.get(b"account 0", consistency=Consistency.LOCAL)
     for node in cluster[1:]:
         assert {row.key: row.value for row in node.store.scan()} == rows
@@ -92,9 +91,10 @@ async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
 
 async def test_node_stops_cleanly_during_a_repair(nodes: InProcessNodes) -> None:
     _, second = await start_diverged_nodes(nodes, repair_bytes_per_second=500.0)
+    service = second.sharded.repair_service
     repair_task = asyncio.create_task(run_repair(second))
     async with asyncio.timeout(60):
-        while not any(info.state is RepairState.STREAMING for info in await second.repair.active_repairs()):
+        while not any(info.state is RepairState.STREAMING for info in await service.active_repairs()):
             await asyncio.sleep(0.02)
         await nodes.stop("2")
         with pytest.raises(ServiceStoppedError):

@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 from commands import run_nodetool
-from kv_nodes import InProcessNodes, wait_until
+from kv_nodes import InProcessNodes
 
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.errors import KvStoreError
-from gossiper_tools.kvstore.replica_list import ReplicaEntry
 from peerkit.tls.ca import create_ca, issue_certificate
 
 pytestmark = pytest.mark.slow
@@ -51,21 +50,3 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
             result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
             assert result.status == status, result
             assert ("spiffe://test/client/web" in result.err) == bool(status)
-
-
-@pytest.mark.parametrize("has_tls", [False, True])
-async def test_forgotten_replica_can_be_removed(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], has_tls: bool
-) -> None:
-    tls, host_id = create_certificates(tmp_path / "tls"), "4b4d9af6-3e23-40ca-90ea-1c6f7df0e3d0"
-    async with InProcessNodes(tmp_path, capsys) as nodes:
-        node = await nodes.start("a", tls=tls / "a" if has_tls else None)
-        node.membership.merge_replicas([ReplicaEntry(host_id, 7, "127.0.0.9:7000")])
-        await wait_until(lambda: any(member.get("absent-members") for member in node.gossiper.members()))
-        port = node.addresses.admin.rpartition(":")[2]
-        options = ("-h", "127.0.0.1", "--tls", str(tls / "alice")) if has_tls else ()
-        assert f"Note: host ID {host_id} is down" in (await run_nodetool(capsys, *options, "status", port=port)).out
-        assert node.list_absent_members()
-        result = await run_nodetool(capsys, *options, "removenode", "--force", host_id[:8], port=port)
-        assert result.out.startswith("Removed 127.0.0.9:7000"), result
-        assert not node.list_absent_members()
