@@ -57,6 +57,7 @@ TARGETS: Final = {
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
     ),
     "roster": ("antientropy/core/roster.py", "antientropy/core/test_roster.py"),
+    "quorum": ("antientropy/core/quorum.py", "antientropy/core/test_quorum.py"),
     "placement": ("antientropy/core/placement.py", "antientropy/core/test_placement.py"),
     "watermarks": ("antientropy/replica/watermarks.py", "antientropy/replica/test_watermarks.py"),
     "maintenance": (

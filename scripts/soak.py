@@ -3,8 +3,8 @@
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
 simulates N / 10 schedules of faults, N gossip clusters, N clusters with a periodic job, N / 4 clusters with leaders,
-and N / 20 each of key-value stores, overloaded clusters and sharded clusters. It also checks that the memory use of
-real nodes stays constant over 50 * N requests.
+N / 4 sharded stores and N / 20 overloaded clusters. It also checks that the memory use of real nodes stays constant
+over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -23,12 +23,8 @@ ROOT = Path(__file__).resolve().parent.parent
 SEEDS = 20_000
 #: The number of random messages to send to the listeners.
 FUZZ_INPUTS = 1_000_000
-#: The options of the kinds of simulation that cost the most.
-EXPENSIVE_SIMULATIONS = (["--store"], ["--overload"], ["--sharded"])
-#: The number of gossip simulations per expensive simulation.
-SEEDS_PER_STORE = 20
-#: The number of gossip simulations per simulation of leadership.
-SEEDS_PER_LEADERSHIP = 4
+#: The number of gossip simulations per simulation of each other kind.
+SEEDS_PER_MODE = {"--schedules": 1, "--leaders": 4, "--store": 4, "--overload": 20}
 #: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
 SEEDS_PER_SCHEDULE = 10
 #: The number of client requests per seed in the memory test, for a default total of one million.
@@ -48,7 +44,6 @@ def main() -> int:
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
-    reduced_count = str(max(1, options.seeds // SEEDS_PER_STORE))
     schedule_count = str(max(1, options.seeds // SEEDS_PER_SCHEDULE))
     commands = [
         [*pytest, *property_test_files],
@@ -56,9 +51,10 @@ def main() -> int:
         [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
-        [*simulation, "--count", str(options.seeds), "--schedules"],
-        [*simulation, "--count", str(max(1, options.seeds // SEEDS_PER_LEADERSHIP)), "--leaders"],
-        *([*simulation, "--count", reduced_count, *flags] for flags in EXPENSIVE_SIMULATIONS),
+        *(
+            [*simulation, "--count", str(max(1, options.seeds // ratio)), mode]
+            for mode, ratio in SEEDS_PER_MODE.items()
+        ),
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}

@@ -11,40 +11,33 @@ from typing import Any
 
 import click
 
-from tests.simulation.options import JOB_SECONDS, NODES_MAX, SECONDS, SHARDED_SECONDS, Options
+from tests.simulation.options import JOB_SECONDS, NODES_MAX, SECONDS, STORE_SECONDS, Options
 from tests.simulation.run import run_seed
 
 
 @click.command(epilog="Exit status: 0 if all invariants hold, 1 if a seed violates one, 2 on a usage error.")
 @click.option("--seed", "first_seed", type=click.IntRange(0), default=0, show_default=True, help="First seed to run.")
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Number of consecutive seeds.")
-@click.option("--store", is_flag=True, help="Simulate key-value store nodes, with replication and repair.")
+@click.option("--store", is_flag=True, help="Check the requests to a sharded store whose nodes join, leave and fail.")
 @click.option("--leaders", is_flag=True, help="Check leadership against a store that keeps the highest token.")
 @click.option("--schedules", is_flag=True, help="Count the starts and completions of a periodic job in each period.")
 @click.option("--overload", is_flag=True, help="Starve 15 to 40 members of CPU for 30 s, and inject no other fault.")
-@click.option("--sharded", is_flag=True, help="Simulate a sharded cluster whose nodes join, leave and lose stores.")
-@click.option("--lmdb", is_flag=True, help="Store rows in LMDB instead of in memory.")
 @click.option("--nodes", type=click.IntRange(2, NODES_MAX), help="Number of nodes. By default, the seed chooses it.")
 @click.option(
     "--seconds",
     type=click.FloatRange(1),
-    help=f"Virtual seconds of random faults. The default is {SECONDS:g}, or {SHARDED_SECONDS:g} with --sharded, "
+    help=f"Virtual seconds of random faults. The default is {SECONDS:g}, or {STORE_SECONDS:g} with --store, "
     f"or {JOB_SECONDS:g} with --schedules.",
 )
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 def main(*, first_seed: int, count: int, jobs: int, **settings: Any) -> None:
     """Simulate clusters in virtual time, inject faults derived from a seed, and check invariants."""
-    if settings["leaders"] and settings["store"]:
-        raise click.UsageError("--leaders cannot be combined with --store")
-    if settings["overload"] and (settings["store"] or settings["leaders"]):
-        raise click.UsageError("--overload cannot be combined with --store or --leaders")
-    if settings["sharded"] and any(settings[name] for name in ("store", "leaders", "overload", "lmdb")):
-        raise click.UsageError("--sharded cannot be combined with --store, --leaders, --overload or --lmdb")
-    if settings["schedules"]:
-        if any(settings[name] for name in ("store", "leaders", "overload", "sharded", "lmdb", "nodes")):
-            raise click.UsageError("--schedules cannot be combined with another mode or with --nodes")
-        settings["seconds"] = settings["seconds"] or JOB_SECONDS
-    settings["seconds"] = settings["seconds"] or (SHARDED_SECONDS if settings["sharded"] else SECONDS)
+    if sum(settings[mode] for mode in ("store", "leaders", "schedules", "overload")) > 1:
+        raise click.UsageError("choose at most one of --store, --leaders, --schedules and --overload")
+    if settings["schedules"] and settings["nodes"]:
+        raise click.UsageError("--schedules cannot be combined with --nodes")
+    if settings["seconds"] is None:
+        settings["seconds"] = JOB_SECONDS if settings["schedules"] else STORE_SECONDS if settings["store"] else SECONDS
     options = [Options(seed=seed, **settings) for seed in range(first_seed, first_seed + count)]
     totals: Counter[str] = Counter()
     measurements: defaultdict[str, list[float]] = defaultdict(list)

@@ -35,8 +35,6 @@ def choose_core(world: World, rng: Random) -> list[Machine]:
     The core has at least half of the machines. It includes a seed, which a node with a new address needs to find peers.
     """
     machines = [machine for machine in world.machines if machine not in world.retired]
-    if world.options.store:
-        return machines
     seed = rng.choice([machine for machine in machines if world.is_seed(machine)])
     others = [machine for machine in machines if machine is not seed]
     return [seed, *rng.sample(others, rng.randint(len(machines) // 2, len(others)))]

@@ -15,11 +15,9 @@ from random import Random
 from typing import Final
 
 from gossiper import DeliveryError, GossipError
-from tests.simulation.clients import Clients
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
-from tests.simulation.store import StoreMachine
 from tests.simulation.violation import Violation
 from tests.simulation.world import FaultPhaseEndedError, World
 
@@ -37,10 +35,6 @@ BURST_SIZE: Final = 20
 _IDLE_SECONDS: Final = 5.0
 #: The number of live members that ``check_live_members_are_not_replaced`` tries to replace.
 _REPLACEMENT_ATTEMPTS: Final = 4
-#: The time that it takes to wipe a disk. A node without disk and peers needs a later clock for a new generation.
-_WIPE_SECONDS: Final = 4.0
-#: The number of tenths of a second for which ``wipe`` waits until the other nodes count the wiped one as alive.
-_WIPE_WAIT_STEPS: Final = 100
 
 
 async def inject_faults(world: World, seconds: float, kinds: Mapping[str, Fault] | None = None) -> None:
@@ -96,7 +90,7 @@ async def heal(world: World, core: list[Machine]) -> None:
         machine.resume()
     try:
         async with asyncio.timeout(_HEAL_TIMEOUT_SECONDS):
-            await asyncio.gather(*(_revive(world, machine) for machine in core), _remove_retired(world, core))
+            await asyncio.gather(*(_revive(world, machine) for machine in core))
     except TimeoutError:
         raise Violation(
             "core_not_running",
@@ -105,40 +99,8 @@ async def heal(world: World, core: list[Machine]) -> None:
         ) from None
 
 
-async def _remove_retired(world: World, core: list[Machine]) -> None:
-    """Remove retired nodes that were never replaced, which would otherwise still count as members."""
-    if not world.options.store:
-        return
-    for machine in sorted(world.retired, key=lambda candidate: candidate.number):
-        while True:
-            nodes = [other.running for other in core if isinstance(other, StoreMachine) and other.running]
-            gossipers = [node.gossiper for node in nodes if machine.endpoint in node.membership.placement().members]
-            if len(nodes) == len(core) and not gossipers:
-                break
-            # The machine may have been given a new host id with which it never started, so go by its address.
-            for gossiper in gossipers:
-                view = gossiper.member(machine.endpoint)
-                host_id = (view and view.host_id) or ""
-                if not host_id:
-                    continue
-                with suppress(GossipError):
-                    gossiper.remove(host_id)
-                    break
-            for other in core:
-                await _remove_absent(other, machine.endpoint)
-            await asyncio.sleep(1.0)
-
-
-async def _remove_absent(machine: Machine, endpoint: str) -> None:
-    """Remove the replicas at ``endpoint`` that the node on ``machine`` still lists although gossip forgot them."""
-    if isinstance(machine, StoreMachine) and (node := machine.running) and (process := machine.process):
-        for host_id, last_endpoint in node.list_absent_members().items():
-            if last_endpoint == endpoint:
-                await process.run(node.remove_absent_member(host_id))
-
-
 async def _revive(world: World, machine: Machine) -> None:
-    _clear_disk_full_fault(machine)
+    clear_disk_full_fault(machine)
     await world.revive(machine)
     gossiper = machine.member
     if gossiper is not None and not gossiper.info().gossip_active:
@@ -179,7 +141,7 @@ async def links(world: World, _machine: Machine, rng: Random, seconds: float) ->
         loss=rng.choice([0.0, 0.02, 0.3]),
         lag=rng.choice([0.0, 0.05, 0.3]),
         repeat=rng.choice([0.0, 0.05, 0.3]),
-        repeat_seconds_max=3.0 if world.options.store else rng.choice([3.0, 60.0]),
+        repeat_seconds_max=rng.choice([3.0, 60.0]),
     )
     await world.hold_fault(seconds)
     world.network.links = Links()
@@ -249,21 +211,16 @@ async def pause(world: World, machine: Machine, _rng: Random, seconds: float) ->
     """Suspend the process, and resume it later."""
     process = machine.process
     machine.pause()
-    if world.options.store:
-        # Clients wait for the node, and no write may arrive later than repair's propagation delay allows.
-        await asyncio.sleep(min(seconds, 5.0))
-    else:
-        await world.hold_fault(seconds)
+    await world.hold_fault(seconds)
     if machine.process is process:
         machine.resume()
 
 
 async def clock(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
-    """Make the machine's wall clock jump, and in a gossip-only run possibly also drift."""
+    """Make the machine's wall clock jump, and possibly also drift."""
     seconds_max = world.swarm.clock_error_seconds_max
     machine.clock.offset_seconds = rng.uniform(-seconds_max, seconds_max)
-    if not world.options.store:
-        machine.clock.drift = rng.choice([0.0, -1e-4, 1e-4, 0.01])
+    machine.clock.drift = rng.choice([0.0, -1e-4, 1e-4, 0.01])
 
 
 async def wrong_year(world: World, machine: Machine, rng: Random, seconds: float) -> None:
@@ -279,10 +236,10 @@ async def full_disk(world: World, machine: Machine, _rng: Random, seconds: float
     if machine.gossip_directory.is_dir():
         (machine.gossip_directory / "gossip.identity.tmp").mkdir(exist_ok=True)
     await world.hold_fault(seconds)
-    _clear_disk_full_fault(machine)
+    clear_disk_full_fault(machine)
 
 
-def _clear_disk_full_fault(machine: Machine) -> None:
+def clear_disk_full_fault(machine: Machine) -> None:
     """Clear the simulated disk-full fault, so that writes of the identity file succeed again."""
     blocker_path = machine.gossip_directory / "gossip.identity.tmp"
     if blocker_path.is_dir():
@@ -385,7 +342,7 @@ async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -
 
 async def replace(world: World, machine: Machine, rng: Random, seconds: float) -> None:
     """Kill the node permanently, and start a replacement on the same machine with an empty disk, or on a new one."""
-    if world.is_seed(machine) or machine in world.retired or not _do_others_have_all_rows(world, machine):
+    if world.is_seed(machine) or machine in world.retired:
         return
     await machine.crash()
     host_id = machine.host_id
@@ -398,26 +355,6 @@ async def replace(world: World, machine: Machine, rng: Random, seconds: float) -
         machine.replaces = host_id
     await world.hold_fault(seconds)
     await world.revive(machine)
-
-
-async def replace_alive(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
-    """On the minority side of a partition, try to replace a node that is still running on the other side."""
-    machine, *others = sorted(world.machines, key=lambda candidate: (not world.is_seed(candidate), rng.random()))
-    if world.retired:
-        return
-    replacement = world.add_machine()
-    world.retired.add(replacement)  # until it has started
-    replacement.replaces = rng.choice(others).host_id
-    sides = [machine.endpoint, replacement.endpoint], [other.endpoint for other in others]
-    world.network.cut_off(*sides, "both")
-    try:
-        error = await replacement.start()
-        world.log(f"{replacement.endpoint} tried to replace {replacement.replaces}: {error or 'succeeded'}")
-        if error is None:
-            world.retired.remove(replacement)
-        await world.hold_fault(10.0)
-    finally:
-        world.network.cut_off(*sides, "both", heal=True)
 
 
 async def check_live_members_are_not_replaced(world: World) -> None:
@@ -439,81 +376,10 @@ async def check_live_members_are_not_replaced(world: World) -> None:
         shutil.rmtree(replacement.directory)
 
 
-async def half_writes(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
-    """Drop the rows that the node sends, so that its writes are applied locally but fail to reach other replicas."""
-    assert isinstance(machine, StoreMachine)
-    machine.sends_rows = False
-    try:
-        await world.hold_fault(seconds)
-    finally:
-        machine.sends_rows = True
-
-
-async def lose_rows(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
-    """Crash the node and wipe its rows, unless another machine is missing rows and might need this one's copies."""
-    await machine.crash()
-    if isinstance(machine, StoreMachine) and machine.is_idle and _do_others_have_all_rows(world, machine):
-        machine.lose_rows()
-    await world.hold_fault(min(seconds, 3.0))
-    await world.revive(machine)
-
-
-async def wipe(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
-    """Wipe the whole disk, and start a node at the same address, often while it can reach no other node.
-
-    The node has a new or the same host id, and may be told to replace its predecessor. Afterward, clients read a
-    key that the predecessor had helped to acknowledge.
-    """
-    assert isinstance(machine, StoreMachine)
-    clients = Clients(world, world.rows)
-    if not _do_others_have_all_rows(world, machine):
-        return
-    key, lagging = await clients.put_on_bare_majority(machine, rng)
-    await machine.crash()
-    await asyncio.sleep(_WIPE_SECONDS)
-    if machine.is_idle and machine not in world.retired and _do_others_have_all_rows(world, machine):
-        host_id = machine.host_id
-        machine.reset_as_new_node()
-        kind = rng.choice(["new", "replace", "same host id"])
-        machine.replaces = host_id if kind == "replace" else None
-        machine.host_id = host_id if kind == "same host id" else machine.host_id
-        world.log(f"{machine.endpoint} is wiped: {kind}")
-    others = [other.endpoint for other in world.machines if other is not machine] if rng.random() < 0.7 else []
-    world.network.cut_off([machine.endpoint], others, "both")
-    if machine not in world.retired:
-        await machine.start()
-    world.network.cut_off([machine.endpoint], others, "both", heal=True)
-    await world.revive(machine)
-    for _ in range(_WIPE_WAIT_STEPS):
-        if all(_is_alive_at(other, machine) and _is_alive_at(machine, other) for other in lagging):
-            break
-        await asyncio.sleep(0.1)
-    await asyncio.sleep(rng.choice([0.0, 1.0]))
-    readers = [*lagging, machine]
-    sides = [one.endpoint for one in readers], [one.endpoint for one in world.machines if one not in readers]
-    world.network.cut_off(*sides, "both")
-    await clients.read_through(readers, key, rng)
-    world.network.cut_off(*sides, "both", heal=True)
-
-
-def _is_alive_at(observer: Machine, machine: Machine) -> bool:
-    """Return True if ``observer`` considers the current run of the node on ``machine`` alive."""
-    if observer.member is None or machine.member is None:
-        return False
-    view = observer.member.member(machine.endpoint)
-    return view is not None and view.alive and view.generation == machine.member.generation
-
-
-def _do_others_have_all_rows(world: World, machine: Machine) -> bool:
-    """Return True if no other machine is missing rows."""
-    others = (other for other in world.machines if other is not machine and other not in world.retired)
-    return all(not isinstance(other, StoreMachine) or other.has_all_rows for other in others)
-
-
 FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
-        *(publish, purge, disable, join, leave, remove, replace, replace_alive, half_writes, lose_rows, wipe),
+        *(publish, purge, disable, join, leave, remove, replace),
     )
 }

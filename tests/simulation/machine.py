@@ -14,7 +14,6 @@ from antientropy.errors import AntiEntropyError
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, GossipError
 from gossiper.testing import VirtualClock
 from gossiper.transport.memory import MemoryTransport
-from gossiper_tools.kvstore.errors import KvStoreError
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.process import KilledError, Process
 
@@ -33,7 +32,7 @@ class Node(Protocol):
 
 
 class Machine:
-    """A machine that runs a standalone gossiper. :class:`~tests.simulation.store.StoreMachine` runs a store node.
+    """A machine that runs a standalone gossiper. Subclasses run other kinds of nodes.
 
     Args:
         number: The machine's number, starting at 1.
@@ -124,10 +123,9 @@ class Machine:
 
             try:
                 self.node = await process.run(start())
-            except (AntiEntropyError, KvStoreError, GossipError, KilledError) as error:
+            except (AntiEntropyError, GossipError, KilledError) as error:
                 self.network.kill(self.endpoint)
                 await process.cancel_tasks()
-                self.close_disk()
                 return error
             self.replaces = None
             return None
@@ -144,7 +142,6 @@ class Machine:
             self.network.kill(self.endpoint)
             process.alive = False  # A fault whose task is cancelled here must take that for the exit.
             await process.cancel_tasks()
-            self.close_disk()
 
     async def crash(self, *, lose_writes: bool = False) -> None:
         """Kill the process. With ``lose_writes``, simulate a power failure that also discards pending disk writes."""
@@ -160,7 +157,6 @@ class Machine:
             await self.discard_node(node)
             self.network.kill(self.endpoint, host=lose_writes)  # Stopping the transport has marked the host as up.
             await process.cancel_tasks()
-            self.close_disk()
             shutil.rmtree(self.directory)
             disk_snapshot.rename(self.directory)
 
@@ -173,9 +169,6 @@ class Machine:
         """Assign a new address to the machine. The old address becomes unreachable."""
         self._move_count += 1
         self.endpoint = f"10.0.{self._move_count}.{self.number}:7000"
-
-    def close_disk(self) -> None:
-        """Release any open storage after the process has exited."""
 
     def pause(self) -> None:
         """Suspend the process, as SIGSTOP does."""

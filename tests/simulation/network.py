@@ -15,7 +15,7 @@ from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 from tests.simulation.process import Process, get_current_process
 from tests.simulation.violation import Report, Violation
 
-#: The maximum extra delay of a message. It is less than any propagation delay that repair is configured with.
+#: The maximum extra delay of a message.
 LAG_SECONDS_MAX: Final = 3.0
 #: The CPU time for sending or receiving a message. A real call, which has four such parts, takes about 1 ms.
 MESSAGE_CPU_SECONDS: Final = 0.00025
@@ -51,6 +51,8 @@ class SimulatedNetwork(MemoryNetwork):
         """The endpoints among which links are reliable, regardless of ``links``."""
         self.rejects_cut_links = False
         """Whether a call over a cut link is refused instead of dropped, as by a firewall."""
+        self.refused_calls: set[tuple[str, str, str]] = set()
+        """The source, target and method of the unary calls that fail before they arrive."""
         self.counts: Counter[str] = Counter()
         """The number of injected message faults, by kind."""
         self.processes: dict[str, Process] = {}
@@ -138,7 +140,7 @@ class SimulatedNetwork(MemoryNetwork):
     async def call(self, source: str, target: str, service: str, method: str, data: bytes) -> bytes:
         """Make a unary call unless the calling process was killed, and report an unexpected rejection."""
         _check_alive()
-        if self.rejects_cut_links and self.is_cut(source, target):
+        if (self.rejects_cut_links and self.is_cut(source, target)) or (source, target, method) in self.refused_calls:
             await asyncio.sleep(self.links.latency_seconds[0])
             raise ConnectionRefusedError(f"{target}: connection refused")
         try:

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from tests.simulation.jobs.plan import Family, Plan, draw_plan
 
 NODES_MAX: Final = 100
-#: The default durations of the fault phase. A virtual second of a sharded cluster takes far more CPU time.
+#: The default durations of the fault phase. A virtual second of a store takes far more CPU time.
 SECONDS: Final = 45.0
-SHARDED_SECONDS: Final = 25.0
+STORE_SECONDS: Final = 16.0
 JOB_SECONDS: Final = 20.0
 #: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
 SEEDS_PER_CHURN: Final = 8
@@ -27,6 +27,8 @@ CHURN_NODES: Final = 7
 LARGE_FRACTION: Final = 0.15
 LARGE_NODES: Final = (10, 16)
 OVERLOAD_NODES: Final = (15, 40)
+#: The fraction of the store's seeds that have actions but no faults.
+FAULTLESS_FRACTION: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,17 +37,13 @@ class Options:
 
     seed: int
     store: bool = False
-    """Whether to run key-value store nodes instead of standalone gossipers."""
+    """Whether to run sharded nodes and their clients instead of standalone gossipers."""
     leaders: bool = False
     """Whether to check leadership instead of the convergence of states."""
     schedules: bool = False
     """Whether to check the runs of a periodic job."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
-    sharded: bool = False
-    """If True, the simulation runs sharded nodes through changes of topology."""
-    lmdb: bool = False
-    """Whether to store rows in LMDB, which is slower, instead of in memory."""
     nodes: int | None = None
     """The initial number of nodes, or None to derive it from the seed."""
     seconds: float = SECONDS
@@ -54,8 +52,8 @@ class Options:
     def command(self) -> str:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
-        arguments += ["--store"] * self.store + ["--lmdb"] * self.lmdb + ["--schedules"] * self.schedules
-        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--sharded"] * self.sharded
+        arguments += ["--store"] * self.store + ["--schedules"] * self.schedules
+        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 
@@ -85,22 +83,6 @@ GOSSIP_RATES: Final[Mapping[str, Rate]] = {
     "slow": Rate(0.4, 0.005, 0.05),
     "links": Rate(0.8, 0.05, 0.3),
 }
-STORE_RATES: Final[Mapping[str, Rate]] = {
-    "publish": Rate(0.3, 0.1, 1.0),
-    "crash": Rate(0.7, 0.02, 0.1),
-    "stop": Rate(0.4, 0.01, 0.05),
-    "pause": Rate(0.4, 0.01, 0.05),
-    "clock": Rate(0.3, 0.02, 0.1),
-    "partition": Rate(0.7, 0.02, 0.1),
-    "slow": Rate(0.4, 0.02, 0.1),
-    "links": Rate(0.5, 0.02, 0.1),
-    "lose_rows": Rate(0.6, 0.05, 0.2),
-    "replace": Rate(0.4, 0.02, 0.1),
-    "replace_alive": Rate(0.3, 0.02, 0.1),
-    "half_writes": Rate(0.4, 0.03, 0.15),
-    "wipe": Rate(0.5, 0.03, 0.15),
-    "join": Rate(0.25, 0.03, 0.3),
-}
 LEADER_RATES: Final[Mapping[str, Rate]] = {
     "join": Rate(0.4, 0.01, 0.1),
     "crash": Rate(0.6, 0.02, 0.2),
@@ -115,26 +97,32 @@ LEADER_RATES: Final[Mapping[str, Rate]] = {
     "slow": Rate(0.3, 0.005, 0.05),
     "links": Rate(0.5, 0.02, 0.2),
 }
-SHARDED_RATES: Final[Mapping[str, Rate]] = {
-    "join": Rate(0.8, 0.02, 0.08),
-    "decommission": Rate(0.6, 0.02, 0.1),
-    "change_factor": Rate(0.2, 0.015, 0.04),
-    "remove": Rate(0.4, 0.02, 0.1),
-    "replace": Rate(0.25, 0.02, 0.06),
-    "wipe": Rate(0.25, 0.02, 0.06),
-    "restore": Rate(0.3, 0.03, 0.1),
-    "ambush": Rate(0.7, 0.05, 0.25),
-    "join_minority": Rate(0.15, 0.04, 0.08),
-    "repair": Rate(0.8, 0.05, 0.2),
-    "crash": Rate(0.4, 0.02, 0.08),
-    "crash_at_write": Rate(0.4, 0.03, 0.12),
-    "restart_all": Rate(0.15, 0.015, 0.04),
-    "pause": Rate(0.2, 0.02, 0.06),
-    "clock": Rate(0.3, 0.02, 0.1),
-    "partition": Rate(0.5, 0.02, 0.1),
-    "one_way_link": Rate(0.4, 0.03, 0.2),
-    "slow": Rate(0.4, 0.02, 0.1),
-    "links": Rate(0.4, 0.02, 0.1),
+#: The actions during which every request to the store must succeed.
+STORE_ACTION_RATES: Final[Mapping[str, Rate]] = {
+    "join": Rate(0.6, 0.05, 0.15),
+    "decommission": Rate(0.5, 0.05, 0.2),
+    "change_factor": Rate(0.4, 0.05, 0.2),
+    "join_with_wrong_factor": Rate(0.1, 0.05, 0.1),
+    "clock": Rate(0.3, 0.1, 0.5),
+}
+STORE_FAULT_RATES: Final[Mapping[str, Rate]] = {
+    "remove": Rate(0.3, 0.05, 0.15),
+    "replace": Rate(0.25, 0.05, 0.15),
+    "wipe": Rate(0.3, 0.05, 0.2),
+    "restore": Rate(0.3, 0.08, 0.2),
+    "ambush": Rate(0.6, 0.1, 0.3),
+    "crash": Rate(0.4, 0.05, 0.15),
+    "crash_at_write": Rate(0.3, 0.05, 0.15),
+    "restart_all": Rate(0.08, 0.04, 0.08),
+    "restart_with_wrong_factor": Rate(0.08, 0.05, 0.1),
+    "pause": Rate(0.25, 0.05, 0.15),
+    "clock_step": Rate(0.15, 0.05, 0.15),
+    "full_disk": Rate(0.2, 0.05, 0.15),
+    "partition": Rate(0.4, 0.05, 0.2),
+    "one_way_link": Rate(0.4, 0.1, 0.5),
+    "refuse_calls": Rate(0.6, 0.1, 0.4),
+    "slow": Rate(0.3, 0.05, 0.2),
+    "links": Rate(0.3, 0.05, 0.15),
 }
 
 
@@ -158,13 +146,15 @@ class Swarm:
     """The failure detection mode, as in ``GossipConfig.failure_detection``."""
     keys: int
     operations_per_second: float
-    """The rate of client operations on the store."""
+    """The rate at which clients of the store start a series of requests."""
     delete_fraction: float
     repairs_per_second: float
     repair_period_seconds: float
     clock_skew_seconds: float
     """The maximum initial clock offset. Clock bugs tend to appear when the skew is close to the latency of a call."""
     min_members: int = 1
+    replication_factor: int = 0
+    """The replication factor with which a store is created."""
     has_churn: bool = False
     """Whether members are recycled on a healthy network, instead of the fault phase."""
     plan: Plan | None = None
@@ -178,33 +168,35 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         selector, exponent = rng.random(), rng.random()
         return rate_min * math.exp(exponent * math.log(rate_max / rate_min)) if selector < share else 0.0
 
-    nodes = rng.choice([3, 3, 3, 4, 5] if options.store else [3, 4, 5, 6])
-    rates = LEADER_RATES if options.leaders else STORE_RATES if options.store else GOSSIP_RATES
+    nodes = rng.choice([3, 4, 5, 6])
+    rates = LEADER_RATES if options.leaders else GOSSIP_RATES
     swarm = Swarm(
         nodes=options.nodes or nodes,
         seeds=rng.choice([1, 2, 3]),
         rates={name: draw_rate(*bounds) for name, bounds in rates.items()},
-        clock_error_seconds_max=1.0 if options.store else rng.choice([2.0, 3_600.0]),
+        clock_error_seconds_max=rng.choice([2.0, 3_600.0]),
         fault_seconds_max=rng.choice([5.0, 25.0, 60.0]),
-        stay_down_fraction=0.0 if options.store else rng.uniform(0.0, 0.3),
-        damage=0.0 if options.store else rng.choice([0.0, 0.2, 0.6]),
+        stay_down_fraction=rng.uniform(0.0, 0.3),
+        damage=rng.choice([0.0, 0.2, 0.6]),
         detection=rng.choice(["monitors", "monitors", "heartbeats"]),
-        keys=rng.choice([3, 8, 40, 200]),
-        operations_per_second=rng.uniform(2.0, 20.0),
-        delete_fraction=rng.uniform(0.05, 0.5),
-        repairs_per_second=draw_rate(0.8, 0.05, 0.3),
-        repair_period_seconds=draw_rate(0.7, 5.0, 30.0),
-        clock_skew_seconds=rng.choice([0.02, 0.4]) if options.store else 0.4,
+        keys=rng.choice([2, 4, 6, 10]),
+        operations_per_second=rng.uniform(1.0, 3.0),
+        delete_fraction=rng.uniform(0.1, 0.5),
+        repairs_per_second=draw_rate(0.6, 0.1, 0.4),
+        repair_period_seconds=draw_rate(0.1, 15.0, 30.0) or 3_600.0,
+        clock_skew_seconds=0.4,
     )
-    if options.sharded:
+    if options.store:
+        factor = rng.choice([1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 5])
+        rates = STORE_ACTION_RATES if rng.random() < FAULTLESS_FRACTION else {**STORE_ACTION_RATES, **STORE_FAULT_RATES}
         return replace(
             swarm,
-            nodes=options.nodes or rng.choice([3, 3, 3, 4]),
-            rates={name: draw_rate(*bounds) for name, bounds in SHARDED_RATES.items()},
+            nodes=options.nodes or max(2, factor + rng.choice([0, 0, 1])),
+            replication_factor=min(factor, options.nodes or factor),
+            rates={name: draw_rate(*bounds) for name, bounds in rates.items()},
             clock_error_seconds_max=1.0,
-            fault_seconds_max=rng.choice([5.0, 25.0]),
-            operations_per_second=rng.uniform(0.5, 5.0),
-            repair_period_seconds=draw_rate(0.25, 20.0, 40.0),
+            fault_seconds_max=rng.choice([3.0, 8.0, 16.0]),
+            clock_skew_seconds=rng.choice([0.02, 1.0]),
         )
     if options.schedules:
         plan = draw_plan(options.seed, rng)
@@ -221,7 +213,7 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         )
     if options.overload:
         return replace(swarm, nodes=options.nodes or rng.randint(*OVERLOAD_NODES), detection="monitors")
-    if rng.random() < LARGE_FRACTION and not options.store:  # Every store node is a replica of every row.
+    if rng.random() < LARGE_FRACTION:
         swarm = replace(swarm, nodes=options.nodes or rng.randint(*LARGE_NODES))
     if not options.leaders:
         return swarm

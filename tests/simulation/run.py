@@ -15,7 +15,6 @@ from typing import Final
 from unittest.mock import patch
 
 from gossiper.testing.virtual_loop import get_running_virtual_loop
-from tests.simulation.clients import Clients
 from tests.simulation.convergence import choose_core, wait_for_convergence
 from tests.simulation.faults import check_live_members_are_not_replaced, heal, inject_faults
 from tests.simulation.jobs.scenarios import run_job_phases
@@ -24,9 +23,8 @@ from tests.simulation.observer import observe_engines
 from tests.simulation.options import LARGE_NODES, Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
-from tests.simulation.sharded.phases import run_sharded_phases
-from tests.simulation.sharded.world import ShardedWorld
-from tests.simulation.store import patch_repair
+from tests.simulation.store.phases import run_store_phases
+from tests.simulation.store.world import StoreWorld
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
@@ -63,14 +61,12 @@ def run_seed(options: Options) -> SeedResult:
         _collect_garbage_rarely(),
         ProcessRunner(limit_seconds=options.seconds + _FINISH_TIMEOUT_SECONDS) as runner,
     ):
-        world = (ShardedWorld if options.sharded else World)(options, Path(directory))
+        world = (StoreWorld if options.store else World)(options, Path(directory))
         with ExitStack() as stack:
-            if isinstance(world, ShardedWorld):
+            if isinstance(world, StoreWorld):
                 stack.enter_context(world.patch_library())
             elif not (options.leaders or options.schedules or options.overload):
                 world.observers = stack.enter_context(observe_engines(world.owners, world.network, world.report))
-            if options.store and not options.sharded:
-                stack.enter_context(patch_repair(world.create_rng("strategies")))
             try:
                 runner.run(_run_until_violation(world))
             except* Violation as group:
@@ -103,8 +99,8 @@ async def _run_phases(world: World) -> None:
     for _ in range(world.swarm.nodes):
         world.add_machine()
     await asyncio.gather(*(world.revive(machine) for machine in world.machines))
-    if isinstance(world, ShardedWorld):
-        await run_sharded_phases(world)
+    if isinstance(world, StoreWorld):
+        await run_store_phases(world)
     elif world.options.leaders:
         await run_leadership_phases(world)
     elif world.options.schedules:
@@ -121,22 +117,15 @@ async def _run_phases(world: World) -> None:
 
 
 async def _run_state_phases(world: World) -> None:
-    if not world.options.store:
-        # Members that have just started get longer timeouts, which would hide the ordinary ones.
-        get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
-        await asyncio.sleep(_RECONNECT_SECONDS)
-        if world.swarm.nodes >= LARGE_NODES[0] and world.swarm.detection == "monitors":
-            await check_live_members_are_not_replaced(world)
-    clients = Clients(world, world.rows)
-    async with asyncio.TaskGroup() as group:
-        group.create_task(inject_faults(world, world.options.seconds), name="faults")
-        if world.options.store:
-            group.create_task(clients.run(world.options.seconds), name="clients")
+    # Members that have just started get longer timeouts, which would hide the ordinary ones.
+    get_running_virtual_loop().stall(_SUSPENDED_SECONDS)
+    await asyncio.sleep(_RECONNECT_SECONDS)
+    if world.swarm.nodes >= LARGE_NODES[0] and world.swarm.detection == "monitors":
+        await check_live_members_are_not_replaced(world)
+    await inject_faults(world, world.options.seconds)
     core = choose_core(world, world.create_rng("core"))
     await heal(world, core)
     await wait_for_convergence(world, core)
-    if world.options.store:
-        await clients.check_final_state()
 
 
 def _get_first_violation(group: BaseExceptionGroup[Violation]) -> Violation:

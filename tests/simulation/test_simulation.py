@@ -12,8 +12,6 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from antientropy.core.rows import Row
-from gossiper_tools.kvstore.coordinator import Mutation
 from tests.simulation.__main__ import main
 from tests.simulation.faults import FAULTS
 from tests.simulation.jobs.plan import FAMILIES
@@ -21,28 +19,24 @@ from tests.simulation.options import (
     GOSSIP_RATES,
     JOB_SECONDS,
     LEADER_RATES,
-    SHARDED_RATES,
-    SHARDED_SECONDS,
-    STORE_RATES,
+    STORE_ACTION_RATES,
+    STORE_FAULT_RATES,
+    STORE_SECONDS,
     Options,
 )
 from tests.simulation.process import Cpu, KilledError, Process, ProcessRunner
-from tests.simulation.rows import Rows, generate_value, get_rank
 from tests.simulation.run import run_seed
-from tests.simulation.sharded.faults import SHARDED_FAULTS
+from tests.simulation.store.faults import STORE_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
-#: The first of these seeds uses LMDB.
-STORE_SEEDS = (1, 2)
+STORE_SEEDS = range(8)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
 #: One seed per family. In the others, a leader meets another one after a partition.
 JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170, 1800, 1936)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235
-#: Seeds are taken from this range until the runs have covered every kind of operation.
-SHARDED_SEEDS = range(1, 4)
 
 
 def assert_no_violation(options: Options) -> dict[str, int]:
@@ -56,10 +50,12 @@ def test_gossipers_converge_after_faults(seed: int) -> None:
     assert_no_violation(Options(seed=seed))
 
 
-@pytest.mark.parametrize("seed", [STORE_SEEDS[0], pytest.param(STORE_SEEDS[1], marks=pytest.mark.slow)])
-def test_store_keeps_writes_and_deletions_and_replicas_converge(seed: int) -> None:
-    counts = assert_no_violation(Options(seed=seed, store=True, seconds=30, lmdb=seed == STORE_SEEDS[0]))
-    assert counts.get("put")
+def test_store_is_linearizable_and_comes_to_rest() -> None:
+    covered: set[str] = set()
+    for seed in STORE_SEEDS:
+        counts = assert_no_violation(Options(seed=seed, store=True, seconds=STORE_SECONDS))
+        covered.update(name for name, count in counts.items() if count)
+    assert covered >= {"writes", "reads", "requests that had to succeed", "rows dropped", "tombstones purged"}
 
 
 @pytest.mark.parametrize("seed", [pytest.param(LEADER_SEEDS[0], marks=pytest.mark.slow), *LEADER_SEEDS[1:]])
@@ -88,26 +84,17 @@ def test_starved_members_are_not_convicted_and_return_to_idle() -> None:
     assert_no_violation(Options(seed=OVERLOAD_SEED, overload=True))
 
 
-def test_sharded_cluster_keeps_writes_and_deletions_through_handoffs() -> None:
-    uncovered = {"writes accepted", "deletes accepted", "rows dropped", "tombstones purged"}
-    for seed in SHARDED_SEEDS:
-        uncovered -= assert_no_violation(Options(seed=seed, sharded=True, seconds=SHARDED_SECONDS)).keys()
-        if not uncovered:
-            break
-    assert not uncovered
-
-
 def test_every_fault_has_a_rate() -> None:
-    assert FAULTS.keys() == GOSSIP_RATES.keys() | STORE_RATES.keys() | LEADER_RATES.keys()
-    assert SHARDED_FAULTS.keys() == SHARDED_RATES.keys()
+    assert FAULTS.keys() == GOSSIP_RATES.keys() | LEADER_RATES.keys()
+    assert STORE_FAULTS.keys() == STORE_ACTION_RATES.keys() | STORE_FAULT_RATES.keys()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [[], ["--store"], ["--sharded"]], ids=["gossip", "store", "sharded"])
+@pytest.mark.parametrize("kind", [[], ["--store"]], ids=["gossip", "store"])
 def test_run_is_deterministic(kind: list[str]) -> None:
     """A seed always produces the same result, even in another process with a different string hash seed."""
-    seed = 2 if "--sharded" in kind else 5  # These runs are short.
-    options = Options(seed=seed, seconds=10, store="--store" in kind, sharded="--sharded" in kind)
+    seed = 5  # This run is short.
+    options = Options(seed=seed, seconds=10, store="--store" in kind)
     local_result = run_seed(options)
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed), "--seconds", "10", *kind]
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
@@ -188,56 +175,3 @@ def test_messages_and_timers_wait_while_a_process_is_busy(cores: float, expected
     with ProcessRunner(limit_seconds=100) as runner:
         runner.run(scenario())
     assert times == pytest.approx(expected_seconds, abs=0.11)
-
-
-# -- row checks --------------------------------------------------------------------------------------------------------
-
-
-class RowsFixture:
-    """A row oracle for one key with three acknowledged writes: a put (version 10), a deletion (20) and a put (30)."""
-
-    def __init__(self) -> None:
-        self.violations: list[str] = []
-        self.rows = Rows(1, lambda violation: self.violations.append(violation.invariant))
-        self.history: list[Row] = []
-        for version, delete_fraction in ((10, 0.0), (20, 1.0), (30, 0.0)):
-            mutation = self.rows.generate_mutation(b"key", Random(0), delete_fraction)
-            row = Row(b"key", version, mutation.value, mutation.deleted)
-            self.rows.record_sent(row)
-            self.rows.record_acknowledged(mutation, version, self.rows.get_expected_ranks(b"key"))
-            self.history.append(row)
-        assert self.violations == []
-
-
-def test_newest_acknowledged_row_passes_and_older_rows_are_reported() -> None:
-    fixture = RowsFixture()
-    first, deletion, last = fixture.history
-    expected = fixture.rows.get_expected_ranks(b"key")
-    for row in (last, first, deletion, None):
-        fixture.rows.check_read(b"key", row, expected, "here")
-    assert fixture.violations == ["resurrected_row", "lost_write", "lost_write"]
-    for row in (deletion, None, last):  # every valid result of a read that started before the last put
-        fixture.rows.check_read(b"key", row, (get_rank(deletion), get_rank(deletion)), "here")
-    fixture.rows.check_stored(last, get_rank(first))
-    assert len(fixture.violations) == 3
-    fixture.rows.record_acknowledged(Mutation(b"key", first.value), first.version, expected)
-    assert fixture.violations.pop() == "lost_write"
-    fixture.rows.check_stored(first, get_rank(last))
-    assert fixture.violations[3:] == ["stored_row_regressed"]
-
-
-@pytest.mark.parametrize(
-    ("row", "by_repair", "invariant"),
-    [
-        (Row(b"other", 5, b"x"), False, "phantom_row"),
-        (Row(b"key", 15, b"x"), False, "corrupt_row"),
-        (Row(b"key", 10, b"x"), False, "corrupt_row"),
-        (Row(b"key", 15, generate_value(1, 2)), True, "phantom_row"),
-        (Row(b"key", 15, generate_value(2, 2)), False, "corrupt_row"),
-        (Row(b"key", 10, b"", deleted=True), True, "phantom_row"),
-    ],
-)
-def test_rows_that_no_client_wrote_are_detected_in_transit(row: Row, by_repair: bool, invariant: str) -> None:
-    fixture = RowsFixture()
-    fixture.rows.record_sent(row, by_repair=by_repair)
-    assert fixture.violations == [invariant]

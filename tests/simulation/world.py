@@ -18,8 +18,6 @@ from tests.simulation.network import SimulatedNetwork
 from tests.simulation.observer import Observer
 from tests.simulation.options import Options, draw_swarm
 from tests.simulation.owners import Owners
-from tests.simulation.rows import Rows
-from tests.simulation.store import StoreMachine
 from tests.simulation.tenures import LeaderMachine, Tenures
 from tests.simulation.violation import Violation
 
@@ -43,7 +41,6 @@ class World:
         self.options = options
         self.swarm = draw_swarm(options, self.create_rng("swarm"))
         self.owners = Owners()
-        self.rows = Rows(options.seed, self.report)
         self.observers: dict[str, Observer] = {}
         self.network = SimulatedNetwork(self.create_rng("network"), self.report)
         self.machines: list[Machine] = []
@@ -110,36 +107,18 @@ class World:
             "cluster_name": "simulation",
             "seeds": tuple(f"10.0.0.{seed}:7000" for seed in range(1, self.swarm.seeds + 1)),
             "interval_seconds": 1.0,
-        }
-        detection = self.swarm.detection
-        gossip = {
             "join_timeout_seconds": 10.0,
-            "failure_detection": detection,
+            "failure_detection": self.swarm.detection,
         }
-        if self.options.store:
-            settings |= {
-                "gossip": gossip,
-                "replication_factor": self.swarm.nodes,
-                "repair_period_seconds": self.swarm.repair_period_seconds,
-            }
-            machine: Machine = StoreMachine(
-                number,
-                self.network,
-                directory,
-                rng,
-                settings,
-                rows=self.rows,
-                lmdb=self.options.lmdb,
-            )
-        elif self.options.leaders:
-            settings |= gossip | {"min_members": self.swarm.min_members}
-            machine = LeaderMachine(
+        if self.options.leaders:
+            settings["min_members"] = self.swarm.min_members
+            machine: Machine = LeaderMachine(
                 number, self.network, directory, rng, settings, tenures=self.tenures, report=self.report, log=self.log
             )
         elif self.options.schedules:
-            machine = JobMachine(number, self.network, directory, rng, settings | gossip, runs=self.runs)
+            machine = JobMachine(number, self.network, directory, rng, settings, runs=self.runs)
         else:
-            machine = Machine(number, self.network, directory, rng, settings | gossip)
+            machine = Machine(number, self.network, directory, rng, settings)
         machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
         self.machines.append(machine)
         return machine

@@ -1,0 +1,186 @@
+"""A machine that runs a sharded node, on a store that reports every change to the oracle."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+from antientropy.cluster.codec import decode_roster
+from antientropy.cluster.ring import ROSTER_KEY
+from antientropy.errors import StoreClosedError, StoreError
+from antientropy.replica.indexed import Replica
+from antientropy.stores.base import RowHeader
+from antientropy.stores.memory import _Table
+from antientropy.testing import transport as repair_transport
+from antientropy.v1 import repair_pb2 as pb
+from gossiper import AsyncGossiper
+from tests.simulation.machine import Machine
+from tests.simulation.network import SimulatedNetwork
+from tests.simulation.process import Process
+from tests.simulation.store.oracle import Disk, Oracle
+
+#: Clocks usually differ by up to 2 s. A write that is delayed for longer than the rest is rejected, which is harmless.
+PROPAGATION_DELAY_SECONDS: Final = 4.0
+_REPAIR_CONFIG: Final = RepairConfig(
+    bytes_per_second=None,
+    rpc_timeout_seconds=4.0,
+    scrub_period_seconds=0.0,
+    propagation_delay_seconds=PROPAGATION_DELAY_SECONDS,
+    purge_interval_seconds=4.0,
+)
+
+
+class StoreMachine(Machine):
+    """A machine that runs a :class:`~antientropy.ShardedNode`.
+
+    Args:
+        oracle: The oracle to which the store reports.
+        schedule: The settings of the repair scheduler.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        network: SimulatedNetwork,
+        directory: Path,
+        rng: Random,
+        settings: dict[str, Any],
+        *,
+        oracle: Oracle,
+        schedule: SchedulerSettings,
+    ) -> None:
+        super().__init__(number, network, directory, rng, settings)
+        self.oracle = oracle
+        self.disk = oracle.add_disk(str(number), self.host_id)
+        self.replication_factor: int | None = None
+        """The replication factor with which the next node is configured."""
+        self.crash_countdown: int | None = None
+        """The number of writes to the store that succeed before the process is killed, or None."""
+        self.is_disk_full = False
+        self._schedule = schedule
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def running(self) -> ShardedNode | None:
+        """The node that is running on this machine, if any."""
+        return self.node if isinstance(self.node, ShardedNode) and self.process and self.process.alive else None
+
+    @property
+    def member(self) -> AsyncGossiper | None:
+        """The gossiper of the running node, if any."""
+        return None if self.running is None else self.running.gossiper
+
+    def create_node(self, process: Process) -> ShardedNode:
+        """Create a sharded node without starting it."""
+        gossiper = super().create_node(process)
+        assert isinstance(gossiper, AsyncGossiper)
+        node = ShardedNode(
+            gossiper,
+            _SimulatedStore(self, process),
+            replication_factor=self.replication_factor,
+            config=_REPAIR_CONFIG,
+            schedule=self._schedule,
+            transport=repair_transport.MemoryPeerTransport(self.network, self.endpoint),
+            random=Random(self.rng.random()),
+            clock=lambda: self.clock.now().wall,
+        )
+        repair_transport.serve(self.network, self.endpoint, node.repair_service.peer_service)
+        return node
+
+    async def discard_node(self, node: ShardedNode) -> None:
+        """Release the resources of a killed node, which can no longer affect the disk or the network."""
+        assert self.process is not None
+        await node.gossiper.abort()
+        await self.process.cancel_tasks()
+
+        async def discard() -> None:
+            with suppress(Exception, asyncio.CancelledError):
+                await node.stop()
+
+        await self.process.spawn(discard())
+
+    def check_write(self, process: Process) -> None:
+        """Inject the faults that are due when ``process`` writes to the store.
+
+        Raises:
+            StoreError: The process is dead, or the disk is full.
+        """
+        if self.crash_countdown is not None and self.running is not None and process.alive:
+            self.crash_countdown -= 1
+            if self.crash_countdown < 0:
+                self.crash_countdown, process.alive = None, False
+                self._loop.create_task(self.crash(lose_writes=True), context=contextvars.Context())
+        if not process.alive:
+            raise StoreClosedError("the simulated process was killed")
+        if self.is_disk_full:
+            raise StoreError("the simulated disk is full")
+
+    def replace_disk(self) -> None:
+        """Replace the store with an empty one, and keep the gossiper's files."""
+        self.oracle.lose(self.disk)
+        self.disk = self.oracle.add_disk(str(self.number), self.host_id)
+
+    def reset_as_new_node(self) -> None:
+        """Assign a new host id and discard all data, so that the next start creates a new node."""
+        super().reset_as_new_node()
+        self.replace_disk()
+
+
+class _SimulatedStore(MemoryRowStore):
+    """The view that one process has of its machine's disk."""
+
+    def __init__(self, machine: StoreMachine, process: Process) -> None:
+        super().__init__()
+        self._machine, self._process = machine, process
+        self._table = _ObservedTable(machine.disk, machine.oracle)
+        self._loaded_watermarks = self._commit_count = None  # Both are loaded from the metadata on first use.
+
+    def _begin_write(self) -> AbstractContextManager[_Table]:
+        self._machine.check_write(self._process)
+        return super()._begin_write()
+
+
+class _ObservedTable(_Table):
+    """The contents of a store, which start as those of ``disk``. The oracle applies each change to ``disk``."""
+
+    def __init__(self, disk: Disk, oracle: Oracle) -> None:
+        super().__init__()
+        self._disk, self._oracle = disk, oracle
+        self.metadata = disk.metadata
+        for row in disk.rows.values():
+            super().put(RowHeader(row.token, row.key, row.version, row.digest), row, None)
+
+    def put(self, header: RowHeader, row: Row, previous: RowHeader | None) -> None:
+        super().put(header, row, previous)
+        self._oracle.record_stored(self._disk, row)
+
+    def delete(self, header: RowHeader) -> None:
+        super().delete(header)
+        self._oracle.record_removed(self._disk, header.key)
+
+    def put_metadata(self, name: str, value: bytes) -> None:
+        super().put_metadata(name, value)
+        if name == ROSTER_KEY:
+            self._oracle.record_roster(self._disk, decode_roster(pb.Roster.FromString(value)))
+
+
+class SynchronousReplica(Replica):
+    """A replica that waits for the thread that builds its index, because a thread finishes at an arbitrary time."""
+
+    def rebuild(self, epoch: int | None = None, *, tree_depth: int | None = None) -> Future[None]:
+        """Rebuild the index, and block until the rebuild has finished."""
+        future = super().rebuild(epoch, tree_depth=tree_depth)
+        future.exception()
+        return future
+
+    def open_in_background(self) -> Future[None]:
+        """Open the replica, and block until it is ready."""
+        future = super().open_in_background()
+        future.exception()
+        return future

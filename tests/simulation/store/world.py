@@ -1,0 +1,238 @@
+"""The state of a store run, and the operator's routine of keeping nodes running."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode, limits
+from antientropy.cluster.ring import PARTITION_RANGES
+from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
+from antientropy.errors import AntiEntropyError
+from gossiper import GossipError
+from tests.simulation.machine import Machine
+from tests.simulation.options import Options
+from tests.simulation.process import KilledError
+from tests.simulation.store.machine import StoreMachine, SynchronousReplica
+from tests.simulation.store.oracle import Disk, Oracle
+from tests.simulation.violation import Violation
+from tests.simulation.world import World
+
+#: In most seeds, this many adjacent partitions get the owners of the first of them, so that a repair has few ranges.
+_BLOCK_SIZE: Final = 64
+_EXACT_PLACEMENT_FRACTION: Final = 0.02
+#: The number of failed starts after which a replacement joins as an ordinary new node.
+_REPLACE_ATTEMPTS: Final = 3
+#: The time after a fault within which the calls that it has disturbed reach their deadlines.
+_AFTERMATH_SECONDS: Final = 6.0
+_POLL_SECONDS: Final = 0.5
+
+
+class StoreWorld(World):
+    """The state of one run with sharded nodes."""
+
+    def __init__(self, options: Options, directory: Path) -> None:
+        super().__init__(options, directory)
+        rng = self.create_rng("cluster")
+        self.keys = [b"k%d" % number for number in rng.sample(range(1_000), self.swarm.keys)]
+        self.oracle = Oracle(self.keys, self.swarm.replication_factor, self.report, self.log, self.counts)
+        self.oracle.on_transition = self._announce_transition
+        self.hosts: list[StoreMachine] = []
+        """The same as ``machines``, with the precise type."""
+        self.free_endpoints: list[str] = []
+        """The addresses that nodes have vacated."""
+        self.loss_lock, self.factor_lock = asyncio.Lock(), asyncio.Lock()
+        """Held by the one fault that may cost a disk, and by the one that depends on the replication factor."""
+        self.healthy_since: float | None = None
+        """The time since which all nodes have been up and connected, or None if they are not."""
+        self._fault_count, self._faults_ended_at = 0, 0.0
+        self._transition_waiters: list[asyncio.Future[Disk]] = []
+        self._block_size = 1 if rng.random() < _EXACT_PLACEMENT_FRACTION else _BLOCK_SIZE
+        self._rack_count = rng.choice([1, 1, 2, 3])
+        self._forget_seconds = rng.choice([15.0, 86_400.0])
+
+    @contextmanager
+    def patch_library(self) -> Iterator[None]:
+        """Shorten the library's delays to fit into a run, place blocks, and build indexes without threads."""
+
+        @cache
+        def assign_blocks(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
+            owners = assign_owners(candidates, replication_factor)
+            return tuple(owners[partition - partition % self._block_size] for partition in range(PARTITIONS))
+
+        with (
+            patch.multiple(limits, LEASE_SECONDS=9.0, LEASE_RENEWAL_SECONDS=3.0, LEASE_WAIT_SECONDS=10.0),
+            # A stream that has lost a message stalls for this long, because the simulated network does not retransmit.
+            patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0),
+            patch("antientropy.core.roster.assign_owners", assign_blocks),
+            patch("antientropy.repair.service.Replica", SynchronousReplica),
+        ):
+            yield
+
+    # -- machines ----------------------------------------------------------------------------------------------------
+
+    def add_machine(self) -> StoreMachine:
+        """Add a machine without starting a node on it."""
+        number = len(self.machines) + 1
+        directory = self._directory / str(number)
+        directory.mkdir()
+        rng = self.create_rng(f"machine {number}")
+        settings = {
+            "cluster_name": "simulation",
+            "interval_seconds": 1.0,
+            "join_timeout_seconds": 6.0,
+            "forget_seconds": self._forget_seconds,
+            "rack": f"rack{rng.randrange(self._rack_count)}",
+        }
+        schedule = SchedulerSettings(period_seconds=self.swarm.repair_period_seconds)
+        machine = StoreMachine(number, self.network, directory, rng, settings, oracle=self.oracle, schedule=schedule)
+        if number <= self.swarm.nodes:
+            machine.replication_factor = self.swarm.replication_factor
+        machine.clock.offset_seconds = rng.uniform(-1.0, 1.0) * self.swarm.clock_skew_seconds
+        self.log(f"machine {number} has the host ID {machine.host_id}")
+        self.machines.append(machine)
+        self.hosts.append(machine)
+        return machine
+
+    @property
+    def members(self) -> list[StoreMachine]:
+        """The machines that belong to the cluster or are about to join it, whether they are up or down."""
+        return [machine for machine in self.hosts if machine not in self.retired and not machine.disk.is_lost]
+
+    def list_seeds(self, machine: StoreMachine) -> tuple[str, ...]:
+        """Return the seeds of ``machine``. A node that is its own seed starts even if it reaches no other node."""
+        members = [other for other in self.members if other.disk.roster.created_at]
+        return tuple(other.endpoint for other in members or self.hosts[:1])
+
+    async def revive(self, machine: Machine) -> None:
+        """Start a node, and retry until it runs, it turns out to have been removed, or the machine is retired."""
+        assert isinstance(machine, StoreMachine)
+        failure_count = 0
+        while machine.node is None and machine not in self.retired:
+            machine.settings["seeds"] = self.list_seeds(machine)
+            if (error := await self._start(machine)) is None:
+                machine.replication_factor = None
+                return
+            self.log(f"{machine.endpoint} failed to start: {error}")
+            failure_count += 1
+            if machine.disk.is_lost or "was removed" in str(error) or "has left" in str(error):
+                await self.retire(machine)
+            elif failure_count >= _REPLACE_ATTEMPTS:
+                machine.replaces = None
+            await asyncio.sleep(machine.rng.uniform(1.0, 3.0))
+
+    async def _watch(self, machine: Machine) -> None:
+        """Stop the process when its node has left or has been removed."""
+        assert isinstance(machine, StoreMachine)
+        node = machine.running
+        if node is None:
+            return
+        failure = await node.wait_stopped()
+        if machine.running is node:
+            self.log(f"{machine.endpoint} stopped by itself: {failure or 'it has left'}")
+            self.counts["stopped by itself" if failure else "left"] += 1
+            await self.retire(machine)
+
+    async def retire(self, machine: StoreMachine) -> None:
+        """Stop the node for good, which is expected only if it has left or an operator has removed it."""
+        disk = machine.disk
+        if disk.member and any(disk.member.partitions) and disk.host_id not in self.oracle.removable:
+            self.report(Violation("unexpected_stop", f"{disk.name} cannot run, although it was not removed"))
+        self.oracle.lose(disk)
+        if machine not in self.retired:
+            self.retired.add(machine)
+            await machine.stop()
+            self.free_endpoints.append(machine.endpoint)
+
+    # -- the operator's commands -------------------------------------------------------------------------------------
+
+    async def operate(
+        self, machine: StoreMachine, name: str, command: Callable[[ShardedNode], Coroutine[Any, Any, object]]
+    ) -> bool:
+        """Run an operator's ``command`` on the node of ``machine``, and return True if it succeeded."""
+        node, process = machine.running, machine.process
+        if node is None or process is None:
+            return False
+        try:
+            await process.run(command(node))
+        except (AntiEntropyError, GossipError, KilledError) as error:
+            self.log(f"{name} on {machine.endpoint} failed: {error}")
+            return False
+        self.log(f"{name} on {machine.endpoint} succeeded")
+        self.counts[f"{name} succeeded"] += 1
+        return True
+
+    async def repair(self, key: bytes) -> bool:
+        """Repair the partition of ``key`` on one of its holders, and return True if the repair completed."""
+
+        async def run_repair(node: ShardedNode) -> None:
+            options = RepairOptions(token_ranges=(PARTITION_RANGES[partition_of(key)],))
+            async with aclosing(node.repair_service.repair(node.keyspace, options)) as updates:
+                last = [update async for update in updates][-1]
+            if last.state is not RepairState.COMPLETED:
+                raise AntiEntropyError(last.message)
+
+        holders = [machine for machine in self.hosts if machine.running and machine.disk.get_state(key)]
+        return bool(holders) and await self.operate(holders[0].rng.choice(holders), "repair", run_repair)
+
+    # -- observation -------------------------------------------------------------------------------------------------
+
+    async def wait_for_transition(self, timeout_seconds: float) -> Disk | None:
+        """Return the next disk on which partitions change their state, or None after ``timeout_seconds``."""
+        future: asyncio.Future[Disk] = asyncio.get_running_loop().create_future()
+        self._transition_waiters.append(future)
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(future, timeout_seconds)
+        return None
+
+    def _announce_transition(self, disk: Disk) -> None:
+        while self._transition_waiters:
+            if not (future := self._transition_waiters.pop()).done():
+                future.set_result(disk)
+
+    @contextmanager
+    def disturb(self) -> Iterator[None]:
+        """Allow requests to fail from now on, until the cluster has recovered after the block."""
+        self._fault_count += 1
+        self.healthy_since = None
+        try:
+            yield
+        finally:
+            self._fault_count -= 1
+            self._faults_ended_at = asyncio.get_running_loop().time()
+
+    async def observe(self) -> None:
+        """Notice when the cluster has recovered, and check each node when it first reports that it is ready."""
+        # The keys that each node has owned ever since it started. Its health may lag behind a change of the owners.
+        owned_keys: dict[ShardedNode, list[bytes]] = {}
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            for machine in self.hosts:
+                if (node := machine.running) is None or not (keys := owned_keys.get(node, self.keys)):
+                    continue
+                if node.roster.created_at:
+                    keys = owned_keys[node] = [key for key in keys if machine.endpoint in node.replicas(key)]
+                if not node.gossiper.not_ready_reason():
+                    for key in keys:
+                        self.oracle.check_complete(machine.disk, key, "is ready")
+                    owned_keys[node] = []
+            if self.healthy_since is None and self._has_recovered():
+                self.log("all nodes are up and connected")
+                self.healthy_since = asyncio.get_running_loop().time()
+
+    def _has_recovered(self) -> bool:
+        if self._fault_count or asyncio.get_running_loop().time() < self._faults_ended_at + _AFTERMATH_SECONDS:
+            return False
+        machines = [machine for machine in self.hosts if machine not in self.retired]
+        host_ids = {machine.host_id for machine in self.members}
+        return self.oracle.is_fully_replicated() and all(
+            (node := machine.running) is not None
+            and node.roster.members.keys() == host_ids
+            and all(map(node.is_member_alive, host_ids))
+            for machine in machines
+        )
