@@ -365,16 +365,18 @@ def can_complete(before: Roster, partition: int, participants: Collection[str], 
         replies: The entries that members have reported about themselves after the repair, including the local one.
     """
     # A member that has restarted may have participated with an empty store or a backup.
-    sources = {
-        member.host_id
+    sources = [
+        member
         for member in replies
         if member.host_id in participants
         and (earlier := before.members.get(member.host_id)) is not None
-        and earlier.generation == member.generation
+        and (earlier.joined, earlier.generation) == (member.joined, member.generation)
         and partition in earlier.sources & member.sources
-    }
+    ]
+    # A source that is filling again has found out that it lacks rows.
+    intact = [member.host_id for member in sources if member.partitions[partition] != PartitionState.FILLING]
     is_full = set(before.find_members(partition, LISTED_STATES)).issubset(participants)
-    return before.views[partition].is_read_quorum(sources) or (is_full and bool(sources))
+    return before.views[partition].is_read_quorum(intact) or (is_full and bool(sources))
 
 
 def can_adopt_factor(roster: Roster, host_id: str, repaired: Collection[int]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 import uuid
 from collections.abc import Awaitable, Callable
@@ -15,6 +16,7 @@ import pytest
 
 from antientropy import MemoryRowStore, RepairConfig, RequestError, Row, SchedulerSettings, ShardedNode
 from antientropy.core.placement import partition_of
+from antientropy.core.roster import PartitionState, Roster, follow_placement
 from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryNetwork, VirtualClock, run
@@ -136,6 +138,23 @@ class ShardedCluster:
         assert sum(node.store.row_count for node in self.nodes.values()) == copies * len(self.truth)
 
 
+def back_up(store: MemoryRowStore) -> MemoryRowStore:
+    """Return a copy of ``store``, including its metadata."""
+    backup = MemoryRowStore()
+    backup.apply(store.scan())
+    for name in ("host_id", "roster", "closed", "fence", "repaired", "purged"):
+        if (value := store.read_metadata(name)) is not None:
+            backup.write_metadata(name, value)
+    backup._commit_count = store.commit_count
+    return backup
+
+
+def never_drain(roster: Roster, host_id: str) -> dict[int, PartitionState]:
+    """Replace ``follow_placement``, so that previous owners remain complete."""
+    transitions = follow_placement(roster, host_id)
+    return {partition: state for partition, state in transitions.items() if state != PartitionState.DRAINING}
+
+
 def fails_with(reason: str) -> AbstractContextManager[object]:
     """Expect a request to fail for ``reason``."""
     return pytest.raises(RequestError, check=lambda error: error.reason == reason)
@@ -157,4 +176,6 @@ def in_cluster(test: Callable[Concatenate[ShardedCluster, P], Awaitable[None]]) 
         run(main(*args, **kwargs))
 
     wrapper.__name__, wrapper.__doc__ = test.__name__, test.__doc__
+    signature = inspect.signature(test)
+    vars(wrapper)["__signature__"] = signature.replace(parameters=list(signature.parameters.values())[1:])
     return wrapper

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from interleaving import Gate
 from repair_peers import make_compare_request
-from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster
+from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster, never_drain
 
 from antientropy import (
     ClusterError,
@@ -27,7 +27,7 @@ from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
 from antientropy.core.merkle import EMPTY_ROOT
 from antientropy.core.placement import partition_of
-from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState, Roster, follow_placement
+from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
 from antientropy.core.versions import version_at
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
@@ -304,11 +304,6 @@ async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(
         gate.let_one_pass()
         await write
         assert (await cluster.read_locally(1, key)).value == b"late"
-
-
-def never_drain(roster: Roster, host_id: str) -> dict[int, PartitionState]:
-    transitions = follow_placement(roster, host_id)
-    return {partition: state for partition, state in transitions.items() if state != PartitionState.DRAINING}
 
 
 # --- decommissioning and stopping ---

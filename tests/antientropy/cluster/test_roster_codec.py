@@ -29,7 +29,7 @@ MEMBER = Member(
     partitions=bytes(number % 5 for number in range(256)),
     sources=frozenset({3, 254}),
 )
-ROSTER = Roster(7, {"a": MEMBER}, {"b": 3})
+ROSTER = Roster(7, {"a": MEMBER}, {"b": 3}, replication_factor=3, factor_sequence=2)
 
 
 def test_round_trip() -> None:
@@ -56,6 +56,7 @@ def test_malformed_entry_is_rejected(name: str, value: Any) -> None:
 
 def test_largest_roster_fits_into_the_store_and_a_larger_one_is_rejected() -> None:
     message = pb.Roster(removed={f"{number:064}": 2**63 for number in range(REMOVED_MEMBERS_MAX)})
+    message.replication_factor = 3
     template = encode_roster(ROSTER).members[0]
     template.endpoint, template.datacenter, template.rack = "e" * 260, "d" * 256, "r" * 256
     for number in range(RING_MEMBERS_MAX):
@@ -83,7 +84,7 @@ async def test_request_for_another_node_or_from_a_removed_one_changes_nothing(cl
 
     await handler.unary("ExchangeRoster", pb.ExchangeRosterRequest(**valid), "test")  # type: ignore[arg-type]
     await node.remove("a", force=True)
-    valid["roster"] = encode_roster(Roster(7, {"a": MEMBER}, {cluster.host_id(1): 2**62}))
+    valid["roster"] = encode_roster(replace(ROSTER, removed={cluster.host_id(1): 2**62}))
     await handler.unary("ExchangeRoster", pb.ExchangeRosterRequest(**valid), "test")  # type: ignore[arg-type]
     assert node.failure is None
 
@@ -94,7 +95,7 @@ async def test_member_rejects_a_valid_roster_that_would_make_its_own_too_large(c
     node = cluster[1]
     others = {f"h{number}": replace(MEMBER, host_id=f"h{number}") for number in range(RING_MEMBERS_MAX)}
     request = pb.ExchangeRosterRequest(
-        keyspace=node.keyspace, host_id=cluster.host_id(1), caller="h0", roster=encode_roster(Roster(7, others))
+        keyspace=node.keyspace, host_id=cluster.host_id(1), caller="h0", roster=encode_roster(Roster(7, others, {}, 3))
     )
     with pytest.raises(CallError, match="most"):
         await node.repair_service.peer_service.unary("ExchangeRoster", request, "test")
@@ -111,7 +112,7 @@ async def send_roster(cluster: ShardedCluster, roster: Roster) -> None:
 @in_cluster
 async def test_member_that_restarted_with_a_lower_generation_can_be_removed(cluster: ShardedCluster) -> None:
     await cluster.start(1)
-    await send_roster(cluster, Roster(7, {"a": replace(MEMBER, generation=MEMBER.joined - 1)}))
+    await send_roster(cluster, Roster(7, {"a": replace(MEMBER, generation=MEMBER.joined - 1)}, {}, 3))
     await cluster[1].remove("a", force=True)
     assert "a" not in cluster[1].roster.members
 

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from sharded_nodes import KEYS, ShardedCluster, fails_with, in_cluster
+from sharded_nodes import KEYS, ShardedCluster, back_up, fails_with, in_cluster
 
 from antientropy import ClusterError, ConfigError, MemoryRowStore, Row, ShardedNode
 from antientropy.core.placement import partition_of
@@ -189,15 +189,6 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
     await cluster.start(2, 3)
     await cluster.settle()
     cluster.assert_rows_are_on_exactly_their_owners()
-
-
-def back_up(store: MemoryRowStore) -> MemoryRowStore:
-    backup = MemoryRowStore()
-    backup.apply(store.scan())
-    for name in ("host_id", "roster", "closed", "fence", "repaired", "purged"):
-        if (value := store.read_metadata(name)) is not None:
-            backup.write_metadata(name, value)
-    return backup
 
 
 async def restore_after_two_repairs(cluster: ShardedCluster) -> None:

@@ -1,4 +1,4 @@
-"""The rules of the roster and of handoff, one at a time. The sharded simulation tests them in combination."""
+"""The rules of the roster and of handoff, one at a time. The store simulation tests them in combination."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from antientropy.core.roster import (
     Member,
     PartitionState,
     Roster,
+    can_adopt_factor,
     can_complete,
     can_release,
+    choose_participants,
     find_pending_partitions,
     find_sponsors,
     follow_placement,
@@ -36,7 +38,7 @@ def member(host_id: str, state: PartitionState = NONE, **fields: Any) -> Member:
 
 
 def roster(*members: Member, created_at: int = 100, **removed: int) -> Roster:
-    return Roster(created_at, {entry.host_id: entry for entry in members}, removed)
+    return Roster(created_at, {entry.host_id: entry for entry in members}, removed, replication_factor=3)
 
 
 @st.composite
@@ -47,7 +49,8 @@ def rosters(draw: st.DrawFn) -> Roster:
         for host_id in sorted(draw(st.sets(st.sampled_from("abc"))))
     ]
     removed = draw(st.dictionaries(st.sampled_from("abc"), numbers))
-    return roster(*members, created_at=draw(st.integers(0, 2)), **removed).merge(Roster())
+    result = roster(*members, created_at=draw(st.integers(0, 2)), **removed)
+    return replace(result, replication_factor=draw(numbers), factor_sequence=draw(numbers)).merge(Roster())
 
 
 @given(rosters(), rosters(), rosters())
@@ -86,13 +89,69 @@ def test_oldest_removals_are_forgotten_first() -> None:
     assert full.merge(Roster(removed={"a": 10**9})).removed.keys() ^ full.removed.keys() == {"a", "host0"}
 
 
-def test_highest_replication_factor_of_the_staying_members_applies() -> None:
-    members = [member(name, replication_factor=1) for name in "abc"]
-    leaving = member("e", replication_factor=4, is_leaving=True)
-    view = roster(*members, member("d", replication_factor=2), leaving)
-    assert {len(owners) for owners in view.owners} == {2}
-    assert {owner for owners in view.owners for owner in owners} == set("abcd")
-    assert roster(leaving).replication_factor == 0
+def test_latest_factor_of_the_oldest_cluster_applies() -> None:
+    first = roster(member("a"))
+    changed = replace(first, replication_factor=1, factor_sequence=1)
+    assert first.merge(changed) == changed
+    assert first.merge(replace(changed, created_at=101)) == first.merge(replace(changed, created_at=0)) == first
+
+
+@pytest.mark.parametrize("factor", [1, 5])
+def test_placement_follows_the_higher_factor_and_quorums_the_lower_until_all_have_adopted_it(factor: int) -> None:
+    adopters = [member(name, replication_factor=factor) for name in "abcde"]
+    during = replace(roster(*adopters, member("f", is_leaving=True)), replication_factor=factor)
+    assert (during.is_changing_factor, len(during.owners[0])) == (True, max(3, factor))
+    assert during.views[0].factor == min(3, factor)
+    after = during.with_member(member("f", replication_factor=factor))
+    assert (after.is_changing_factor, len(after.owners[0]), after.views[0].factor) == (False, factor, factor)
+
+
+def test_factor_is_adopted_once_the_partitions_are_repaired_and_their_owners_complete() -> None:
+    me, peer = (member(name).with_states(dict.fromkeys(range(PARTITIONS), COMPLETE)) for name in ("me", "peer"))
+    assert can_adopt_factor(roster(me, peer), "me", range(PARTITIONS))
+    assert not can_adopt_factor(roster(me, peer), "me", range(1, PARTITIONS))
+    assert not can_adopt_factor(roster(me, peer.with_states({0: FILLING})), "me", range(PARTITIONS))
+    assert not can_adopt_factor(roster(me.with_states({0: FILLING}), peer), "me", range(PARTITIONS))
+
+
+def test_view_changes_with_whatever_could_change_a_quorum() -> None:
+    a, b = member("a", COMPLETE), member("b", FILLING)
+    view = roster(a, b).views[0]
+    assert (view.complete, view.writable) == ({"a"}, {"a", "b"})
+    assert roster(a.with_states({1: COMPLETE}), b, member("c", ENROLLING), member("d", DRAINING)).views[0] == view
+    others = [
+        roster(a),
+        roster(a, member("b", COMPLETE)),
+        roster(replace(a, generation=11), b),
+        roster(replace(a, replication_factor=1), b),
+        roster(a, b, a=10),
+    ]
+    assert view.digest not in {other.views[0].digest for other in others}
+
+
+def test_removal_endangers_a_partition_unless_the_rest_overlaps_every_write_quorum() -> None:
+    a, b, c = (member(name, COMPLETE) for name in "abc")
+    assert roster(a, b, c).find_endangered_partitions("a") == []
+    assert roster(a, b, c.with_states({0: FILLING})).find_endangered_partitions("a") == [0]
+    assert roster(a, b, member("c", FILLING)).find_endangered_partitions("c") == []
+
+
+def test_participants_are_the_complete_members_if_they_form_a_quorum_and_otherwise_all() -> None:
+    me, a, b, c = member("me", FILLING), *(member(name, COMPLETE) for name in "abc")
+    other = member("other", FILLING)
+    assert choose_participants(roster(me, a, b, c, other), "me", 0, {"me", "a", "b", "other"}) == {"me", "a", "b"}
+    assert choose_participants(roster(me, a, b, c), "me", 0, {"me", "a"}) == set()
+    assert choose_participants(roster(me, a, other), "me", 0, {"me", "a", "other"}) == {"me", "a", "other"}
+    assert choose_participants(roster(member("me", DRAINING), a, b, c), "me", 0, {"me", "a", "b"}) == set()
+
+
+def test_completion_needs_a_read_quorum_that_stayed_complete() -> None:
+    me, a, b, c = member("me", FILLING), *(member(name, COMPLETE) for name in "abc")
+    before, participants = roster(me, a, b, c), {"me", "a", "b"}
+    assert can_complete(before, 0, participants, [me, a, b])
+    assert not can_complete(before, 0, {"me", "a"}, [me, a, b])
+    assert not can_complete(before, 0, participants, [me, a, replace(b, generation=11)])
+    assert not can_complete(before, 0, participants, [me, a, b.with_nothing_complete()])
 
 
 def test_placement_follows_racks_and_placement_keys() -> None:
@@ -117,13 +176,10 @@ def test_partition_is_lost_when_no_holder_has_been_complete() -> None:
         assert roster(member("a", state)).find_lost_partitions() == list(range(PARTITIONS))
     assert not source.with_states({0: NONE}).with_states({0: FILLING}).sources
     assert roster(member("a"), created_at=0).find_lost_partitions() == []
-    assert roster(source, member("b", FILLING)).find_sole_sources("a") == {0}
-    assert not roster(source, member("b", COMPLETE)).find_sole_sources("a")
-    assert roster(source, member("b", COMPLETE).with_states({0: FILLING})).find_sole_sources("a") == {0}
     assert source.with_states({1: COMPLETE}).without_sources({1, 2}) == source.with_states({1: FILLING})
 
 
-def test_completion_needs_a_participant_that_was_a_source_throughout() -> None:
+def test_completion_without_a_quorum_needs_all_replicas_and_one_that_was_a_source_throughout() -> None:
     me, source, filling = member("me", FILLING), member("a", COMPLETE), member("a", FILLING)
     assert can_complete(roster(me, source), 0, {"me", "a"}, [me, source])
     assert not can_complete(roster(me, source), 0, {"me"}, [me, source])
@@ -191,13 +247,13 @@ def test_enrollment_needs_two_holders_unless_only_one_exists() -> None:
 def test_release_needs_every_owner_to_have_participated_and_to_be_complete_afterward() -> None:
     me, a, b = member("me", DRAINING, is_leaving=True), member("a", COMPLETE), member("b", COMPLETE)
     view = roster(me, a, b)
-    assert can_release(view, 0, {"me", "a", "b"}, [a, b])
-    assert can_release(view, 0, {"a", "b"}, [a, b])
-    assert not can_release(view, 0, {"me", "a"}, [a, b])
-    assert not can_release(view, 0, {"me", "a", "b"}, [a])
-    assert not can_release(view, 0, {"me", "a", "b"}, [a, member("b", DRAINING)])
-    assert not can_release(roster(me, a, member("b", DRAINING)), 0, {"me", "a", "b"}, [a, b])
-    assert not can_release(roster(me), 0, {"me"}, [])
+    assert can_release(view, view, 0, {"me", "a", "b"}, [a, b])
+    assert not can_release(roster(me, a, b, member("c", ENROLLING)), view, 0, {"me", "a", "b"}, [a, b])
+    assert not can_release(view, view, 0, {"me", "a"}, [a, b])
+    assert not can_release(view, view, 0, {"me", "a", "b"}, [a])
+    assert not can_release(view, view, 0, {"me", "a", "b"}, [a, member("b", DRAINING)])
+    assert not can_release(view, roster(me, a, member("b", DRAINING)), 0, {"me", "a", "b"}, [a, b])
+    assert not can_release(roster(me), roster(me), 0, {"me"}, [])
 
 
 def test_peer_cannot_change_the_local_entry() -> None:
