@@ -40,6 +40,8 @@ Changes = Mapping[bytes, bytes | None]
 
 #: The reasons that reach the client if all failed replicas gave the same one.
 _PASSED_REASONS: Final = frozenset({Reason.STORAGE, Reason.OVERLOADED, Reason.TOO_OLD})
+#: The number of merges after which a replica counts as failed. One makes the views equal, unless they change again.
+_MERGES_MAX: Final = 3
 #: The interval at which a request that waits for a handoff checks whether a member has gone down.
 _HANDOFF_POLL_SECONDS: Final = 0.25
 
@@ -399,16 +401,18 @@ class Coordinator:
 
     async def _call(self, host_id: str, phase: _Phase) -> Result:
         """Return the result of the phase on one member, merging the rosters first if its view differs."""
-        link, is_merged = self._get_link(host_id), True
+        link = self._get_link(host_id)
         try:
             async with asyncio.timeout_at(phase.deadline):
-                while is_merged:
+                for _ in range(_MERGES_MAX):
                     result = await link.execute(phase.operation)
                     if not result.has_other_view:
                         return result
                     self._check_view(phase)
                     is_merged = await link.merge_rosters()
                     self._check_view(phase)
+                    if not is_merged:
+                        break
         except TimeoutError:
             raise TimeoutError("too few replicas responded in time") from None
         except (PeerMessageError, StoreError) as error:

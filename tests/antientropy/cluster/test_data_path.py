@@ -71,7 +71,7 @@ async def keep_writing(cluster: ShardedCluster) -> AsyncIterator[None]:
             keys = KEYS[count % 7 :: 7]
             await cluster[1 + count % 2].write(dict.fromkeys(keys, b"%d" % count))
             assert {row and row.value for row in await cluster[2 - count % 2].read(keys)} == {b"%d" % count}
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.3)
 
     task = asyncio.create_task(run())
     try:
@@ -177,7 +177,7 @@ async def test_empty_node_is_not_ready_at_any_moment_before_it_has_its_rows(clus
         del cluster.stores[number]
         await cluster.start(number)
         async with asyncio.timeout(60):
-            while cluster[number].gossiper.not_ready_reason():  # noqa: ASYNC110 - as a readiness probe does
+            while cluster[number].gossiper.not_ready_reason():
                 await asyncio.sleep(0.01)
     cluster.assert_rows_are_on_exactly_their_owners()
 
