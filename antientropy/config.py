@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -25,14 +24,6 @@ _DURATION_RANGES: Final = {
     "propagation_delay_seconds": (0, 366 * _DAY_SECONDS),
     "scrub_period_seconds": (0, 366 * _DAY_SECONDS),
 }
-
-
-def make_version_formatter(version_time: Callable[[int], float] | None) -> Callable[[int], str]:
-    """Return a function that formats a version as a UTC timestamp, or as a number if ``version_time`` is None."""
-    if version_time is None:
-        return str
-    to_seconds = version_time
-    return lambda version: datetime.fromtimestamp(to_seconds(version), UTC).isoformat(sep=" ", timespec="seconds")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

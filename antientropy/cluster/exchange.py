@@ -124,10 +124,7 @@ class RosterExchange:
         response = pb.ExchangeRosterResponse(roster=codec.encode_roster(ring.roster))
         if request.with_watermarks:
             # Dropping a partition leaves its watermarks, so they are valid even if the state changes meanwhile.
-            watermarks = await asyncio.to_thread(
-                self._service.peer_service.watermarks[self._keyspace].read_with_pending_purge,
-                [local_range.token_range for local_range in ring.ranges(self._keyspace)],
-            )
+            watermarks = await asyncio.to_thread(self._service.peer_service.watermarks[self._keyspace].read)
             columns = (watermarks.fence, watermarks.repaired, watermarks.purge_watermarks)
             response.watermarks.extend(encode_purge_watermarks(column, TokenRange.full()) for column in columns)
         return response

@@ -40,8 +40,8 @@ replicas and object (4). A member that enrolls after the repair has started has 
 inherited the write fence that the repair raised.
 
 The proof in :mod:`antientropy.core.tombstones` needs exactly that: a closed set of rows below the fence, and a purge
-only below the repaired watermark of every replica. An inherited repaired watermark is true of an empty partition,
-because no holder has a row that a tombstone below it shadows.
+only below the repaired watermark of every replica. An empty partition has no shadowed row, so its repaired watermark
+starts at the inherited fence.
 
 Why no row is lost
 ------------------

@@ -1,118 +1,76 @@
 """The rules for purging tombstones without ever resurrecting a deleted row, and a proof of their safety.
 
 A deleted row is resurrected if its tombstone is purged while an older row with the same key still exists somewhere: on
-a replica that was offline, in a delayed write, in a repeated push, or in a backup. This module maintains one invariant:
-
-    (*) If a tombstone with version t may be purged, then no replica of its range has a row with the same key that is
-    older than t, and no replica will ever accept one.
+a replica that was offline, in a delayed write, in a repeated push, or in a backup. Call such a row *shadowed*.
 
 Watermarks
 ----------
 
-Each replica durably stores three versions per bucket (1/256 of the token space), in the same store as its rows:
+Each replica stores three versions per bucket (1/256 of the token space). They are in the same store as its rows, so a
+backup has watermarks that are as old as its rows. They satisfy purge watermark <= repaired watermark <= write fence.
 
 write fence
-    The store accepts no row below this version, except from a repair. It rejects and counts such rows whether or not
-    their key is stored. A row that would lose to the stored row anyway does not count as rejected. The fence is only a
-    promise about future writes, so it may be raised at any time, and a session that later fails does no harm.
+    The store rejects every row or tombstone below this version, except from a repair. It may be raised at any time.
 repaired watermark
-    A complete session as of this version has been confirmed (step 5 below). For every row below this version that any
-    replica had, this replica has that row or a newer one.
+    The replica has no row that a tombstone below this version shadows. An empty bucket starts with this watermark at
+    its fence, and a store that has rows but no watermarks starts with 0.
 purge watermark
-    Tombstones below this version may have been purged. It is recorded before the first of them is removed. Replicas
-    also adopt it from each other, so that it survives the replacement of replicas.
+    Tombstones below this version may have been purged. It is saved before the first of them is removed.
 
-Watermarks only increase, except in :meth:`Watermarks.without_future_fence`. They satisfy purge watermark <= repaired
-watermark <= write fence. Because they are stored with the rows, a replica that is restored from a backup has the
-watermarks of that backup.
+The rule for stale replicas
+---------------------------
 
-Protocol
---------
+Two replicas exchange rows only if neither has purged beyond the other's repaired watermark. Otherwise, the one with the
+older repair is *stale*. Before the first row, both save the higher purge watermark. One that has never been confirmed
+(step 3) also saves the lower repaired watermark. A session applies this to all pairs at once (:func:`combine`).
+
+Repair
+------
 
 A repair with *all* replicas of a range runs as of F, the version of its start time minus the propagation delay:
 
-1. Every replica checks that it sees the same replica set as the coordinator, durably raises its write fence to F, and
-   reports its repaired watermark. Only then does it compare its rows. It reads its purge watermarks after opening a
-   snapshot, so they cover everything that has been purged from the snapshot.
-2. A replica is *stale* if it has a row below another replica's purge watermark, in a bucket where its own repaired
-   watermark is below that purge watermark too. The tombstone for such a row may be gone, so the replica is rejected.
-   A replica that has no such row raises its write fence, so that it can only receive one from a replica that is not
-   stale. It records the result of this check with its rows, so that the rows that it then receives do not count.
-3. Tombstones below the highest purge watermark of all participants are *expired*, and are excluded from all snapshots.
-   Otherwise, replicas that have purged would differ from those that have not, and would get the tombstones back.
-4. The differences are located, and each winner is applied wherever it is missing. The range is *settled* when, for each
-   key that still differs, every replica has either the newest row below F or a row at or above F
-   (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`). A recent winner alone is not enough, because it does not
-   show which older rows the other replicas lack. Current rows are sent, never those of a snapshot, which may have had
-   an old row that was overwritten before step 2 could find it.
-5. Once the range is settled with every peer, the coordinator confirms it to all replicas. A replica that has joined
-   *that* repair since it last started raises its repaired watermark to F, and adopts the highest purge watermarks of
-   all participants.
-6. The confirmation permits purging below the lowest repaired watermark that was reported in step 1, which an earlier
-   repair has therefore confirmed on every replica. Each replica records it as its purge watermark, and then purges in
-   the background.
+1. Every replica checks that it sees the same replica set as the coordinator, raises its write fence to F, and reports
+   its watermarks. Only then does it compare its rows. Tombstones below the highest purge watermark are *expired* and
+   are not compared, or replicas that have purged them would get them back.
+2. Each winner is applied wherever it is missing, under a lease that excludes the pushes of earlier sessions. The range
+   is *settled* when, for each key that still differs, every replica has either the newest row below F or a row at or
+   above F (:meth:`~antientropy.core.sync_plan.RepairPlan.is_settled`).
+3. Once the range is settled with *every* peer, the coordinator confirms it. A replica that has joined that repair since
+   it last started, and has not become stale since, sets the repaired watermark of each *whole* bucket to F and saves
+   the highest purge watermark. A bucket that a range cuts is never confirmed, so its tombstones are never purged.
+4. The confirmation permits purging below the lowest repaired watermark of step 1, if all of them had been confirmed.
+   Tombstones are removed only while no session is open, because a peer that was admitted earlier may still send rows.
 
-Proof of (*)
-------------
+Proof
+-----
 
-After step 1, the rows below F in the replica set form a closed set. They can only be copied among the same replicas by
-repair, or be replaced by newer rows. After step 4, every replica has, for each key, the winner among the rows below F
-in all snapshots, or a newer row. In particular, it has every tombstone below F that exists anywhere, or a newer row for
-that key. No older row with such a key remains, and the write fence prevents one from being accepted. Step 6 purges only
-below such an F, so (*) holds for every tombstone that it purges.
+*The repaired watermark is true.* After step 1, the rows below F are a closed set, so after step 2 every replica has
+each tombstone below F that is not expired, or a newer row. Expired tombstones shadow nothing, because no participant is
+stale. The watermark stays true. The fence rejects a late write. A replica that was never confirmed lacks the tombstones
+that would defeat an old row, so it takes the watermark of the row's sender. A confirmed replica either still has the
+tombstone, or has a purge watermark above it and rejects the sender.
 
-Step 5 is necessary because, with three replicas, being equal to the coordinator is not enough: B may equal A while C
-has a tombstone that A receives afterward. Step 6 ensures that a current replica is never rejected as stale, because
-every replica has recorded its repaired watermark before any replica purges. Step 3 is safe because of (*): an expired
-tombstone has no row left to shadow.
+*No row is resurrected.* A replica that has purged a tombstone has a purge watermark above it, and receives rows only
+from replicas whose repaired watermark is at least as high. None of those has a row that the tombstone shadows.
 
-Failure scenarios
------------------
+*A healthy replica is never stale.* Step 4 purges only below a version that every replica has already saved, and a
+confirmed watermark never decreases, so a lost confirmation or a restart only delays the purge. A new replica starts
+above every earlier purge, and falls only to the watermarks of the replicas whose rows it may receive.
 
-* A write or hint arrives late and is older than a purged tombstone. The write fence rejects it. A read repair bypasses
-  the fence, so the store checks it against the purge watermark, under the lock that a purge takes too.
-* A *tombstone* with an old version arrives late at one replica, which has a row for its key. If it were accepted, it
-  would be purged immediately, and the row would return from the other replicas. The write fence rejects it like any
-  other late write. The writer is notified, so the delete is never acknowledged. Writers must not acknowledge a write
-  that the store rejected.
-* A replica is down or partitioned. No session is complete, so purging stops until it returns or is removed.
-* A replica is restored from a backup. Its watermarks are as old as its rows, so it is stale if it has a row below
-  a purge that it has missed.
-* A replica gives up a range, keeps its rows, and later replicates the range again. A bucket never counts as repaired
-  while it has rows that the node does not replicate, so the replica is stale if they are below a later purge.
-* An existing store has rows but no watermarks. It counts as never repaired, so its rows below any purge make it stale.
-* A store is created empty. It records its creation time as its write fence, so that old rows cannot arrive late. It
-  counts as never repaired, so it becomes stale itself if a stale replica fills it.
-* A node crashes during a purge. The purge watermark was recorded before any tombstone was removed.
-* Any node crashes before step 5 or 6. That step is not recorded, and the next session starts over.
-* Two coordinators repair the same range. Watermarks only increase, and each confirmed session is valid on its own,
-  regardless of the coordinators' clocks.
-* A repair covers only some replicas, one data center or one direction, or skips dead replicas.
-  :func:`counts_as_repaired` prevents its confirmation.
-* A push from an old session is delayed or repeated. It is rejected, because a push requires its session to be open, and
-  leases prevent a second session from running concurrently.
-* The replica set changes. A session counts only for the set that both sides agree on, which step 1 checks. A replica
-  that leaves and returns with its data has missed sessions, so its repaired watermark stays below the purge watermarks
-  of the others. :mod:`antientropy.core.roster` extends this proof to partitions that change hands.
-* A repair of a stale replica is forced. This may resurrect deleted rows, which is its documented risk. No tombstone is
-  expired in such a repair, so every tombstone that remains still wins.
+:mod:`antientropy.core.roster` extends this proof to partitions that change hands.
 
 Limitations
 -----------
 
 The protocol does not protect against:
 
-* a store that loses acknowledged writes;
-* a stale replica that fills a new one after that one has passed the check of step 2 and before its first complete
-  session, in a repair without any replica that remembers the purge;
-* all replicas of a range losing their watermarks at the same time;
-* the loss of a row or tombstone below the purge watermark that only one replica has, because it was away or was
-  restored with an old write fence. Such a tombstone is expired like any other;
-* rejecting current replicas as stale when a node takes over a range that shares a bucket with one that it has purged
-  more recently. The range must be repaired before it moves, unless its ends are the ends of buckets;
-* an application that uses one store with two different replica sets;
-* a clock that is ahead of the others by more than the propagation delay. The writes of the other nodes are then
-  rejected and counted, so they are not lost silently.
+* a forced repair, which includes stale replicas and ends their staleness;
+* a store that loses acknowledged writes, or that is used with two different replica sets;
+* the loss of every replica that remembers a purge. A new replica that meets only a stale one becomes stale with it;
+* the loss of a late write or delete that only a restored backup has accepted, because its fence was old;
+* a read repair from a stale replica. It bypasses the fence, and is checked only against the purge watermark;
+* a clock that differs from the others by more than the propagation delay. Writes are then rejected and counted, so
+  they are not lost silently.
 
 Sources: Cassandra's only_purge_repaired_tombstones (CASSANDRA-6434), ScyllaDB's tombstone_gc=repair, and the rule of
 two consecutive repairs within gc_grace (M. Sun, 2025).
@@ -120,7 +78,6 @@ two consecutive repairs within gc_grace (M. Sun, 2025).
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -131,16 +88,14 @@ from numpy.typing import NDArray
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import (
     BUCKET_BITS,
-    BUCKET_FIRST_TOKENS,
     BUCKET_LEVEL,
     BUCKETS,
     TOKEN_BITS,
-    TOKEN_MAX,
     TokenRange,
     bucket_of,
+    find_edges,
     node_span,
 )
-from antientropy.limits import RANGES_PER_REPAIR_MAX, VERSION_MAX
 
 Versions = NDArray[np.uint64]
 """An array with one version per bucket. Shape (256,)."""
@@ -152,6 +107,8 @@ WRITE_FENCE_KEY: Final = "fence"
 REPAIRED_WATERMARK_KEY: Final = "repaired"
 PURGE_WATERMARK_KEY: Final = "purged"
 WATERMARK_KEYS: Final = (WRITE_FENCE_KEY, REPAIRED_WATERMARK_KEY, PURGE_WATERMARK_KEY)
+#: The metadata name of the mask of the buckets whose repaired watermark has been confirmed, with one byte per bucket.
+CONFIRMED_KEY: Final = "confirmed"
 
 #: The maximum number of joined repairs that a replica remembers. Each node coordinates one or two at a time. Beyond the
 #: limit, the oldest repair can no longer be confirmed.
@@ -184,9 +141,22 @@ def overlapping_buckets(token_range: TokenRange) -> Buckets:
     return overlaps
 
 
-def versions_in_buckets(version: int, buckets: Buckets) -> Versions:
+def whole_buckets(token_range: TokenRange) -> Buckets:
+    """Return a mask of the buckets that lie entirely within the range."""
+    is_whole = overlapping_buckets(token_range)
+    for edge in find_edges(token_range, BUCKET_LEVEL):
+        is_whole[edge.first >> _BUCKET_SHIFT] = False
+    return is_whole
+
+
+def no_buckets() -> Buckets:
+    """Return a mask that selects no bucket."""
+    return np.zeros(BUCKETS, np.bool_)
+
+
+def versions_in_buckets(version: int | Versions, buckets: Buckets) -> Versions:
     """Return `version` for the selected buckets and 0 for the others, ready to be merged into a watermark."""
-    return np.where(buckets, np.uint64(version), np.uint64(0))
+    return np.where(buckets, np.asarray(version, np.uint64), np.uint64(0))
 
 
 def merge_versions(*columns: Versions) -> Versions:
@@ -264,114 +234,108 @@ class Watermarks:
     fence: Versions = field(default_factory=zero_versions)
     repaired: Versions = field(default_factory=zero_versions)
     purge_watermarks: Versions = field(default_factory=zero_versions)
+    is_confirmed: Buckets = field(default_factory=no_buckets, kw_only=True)
+    """The buckets whose repaired watermark comes from a confirmed repair."""
 
     @classmethod
-    def for_new_store(cls, version: int) -> Watermarks:
-        """Return the watermarks of a new, empty store, with the write fence set to `version`."""
-        return cls(fence=uniform_versions(version))
-
-    @classmethod
-    def decode(cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None) -> Watermarks:
+    def decode(
+        cls, fence: bytes | None, repaired: bytes | None, purge_watermarks: bytes | None, confirmed: bytes | None
+    ) -> Watermarks:
         """Return the watermarks decoded from a store's metadata. A missing entry is decoded as all zeros.
 
         Raises:
             ValueError: A stored watermark is corrupt.
         """
         columns = [decode_versions(data) for data in (fence, repaired, purge_watermarks)]
-        return cls(merge_versions(*columns), columns[1], columns[2])
+        if confirmed is not None and len(confirmed) != BUCKETS:
+            raise ValueError(f"invalid mask of confirmed buckets: expected {BUCKETS} bytes, got {len(confirmed)}")
+        is_confirmed = no_buckets() if confirmed is None else np.frombuffer(confirmed, np.uint8) == 1
+        return cls(merge_versions(*columns), merge_versions(*columns[1:]), columns[2], is_confirmed=is_confirmed)
 
-    def with_fence(self, as_of: int, buckets: Buckets) -> Watermarks:
-        """Return a copy with the write fence raised to `as_of` in `buckets`. Persist it before opening a snapshot."""
-        return replace(self, fence=merge_versions(self.fence, versions_in_buckets(as_of, buckets)))
+    def find_stale_buckets(self, other: Watermarks, buckets: Buckets) -> Buckets:
+        """Return a mask of those `buckets` in which `other` has purged beyond this replica's repaired watermark."""
+        return buckets & (self.repaired < other.purge_watermarks)
 
-    def with_confirmed_repair(self, versions: Versions, purge_watermarks: Versions) -> Watermarks:
-        """Return a copy with the repaired watermarks raised to `versions`, capped at the write fence (step 5).
+    def is_within(self, shared: Watermarks, buckets: Buckets) -> bool:
+        """Return True if `shared`, a result of :func:`combine`, already accounts for this replica in `buckets`."""
+        is_outside = (self.purge_watermarks > shared.purge_watermarks) | (self.repaired < shared.repaired)
+        return not is_outside[buckets].any()
 
-        `purge_watermarks` are the highest of all participants, and are adopted where they do not exceed the new
-        repaired watermark. A purge must be remembered as long as the rows exist, even after every replica that
-        performed it has been replaced.
-        """
-        repaired = merge_versions(self.repaired, np.minimum(versions, self.fence))
-        adopted_watermarks = np.where(purge_watermarks <= repaired, purge_watermarks, np.uint64(0))
-        return replace(
-            self, repaired=repaired, purge_watermarks=merge_versions(self.purge_watermarks, adopted_watermarks)
-        )
+    def get_confirmed_version(self, token_range: TokenRange) -> int:
+        """Return the version up to which all whole buckets of a range have been confirmed, or 0 if it has none."""
+        versions = versions_in_buckets(self.repaired, self.is_confirmed)[whole_buckets(token_range)]
+        return int(versions.min()) if len(versions) else 0
+
+    def with_fence(self, version: int | Versions, buckets: Buckets) -> Watermarks:
+        """Return a copy with the write fence raised to `version` in `buckets`. Save it before reading any row."""
+        return replace(self, fence=merge_versions(self.fence, versions_in_buckets(version, buckets)))
+
+    def with_empty(self, buckets: Buckets) -> Watermarks:
+        """Return a copy in which the empty `buckets` start anew: unconfirmed, and repaired up to their fence."""
+        repaired = np.where(buckets, self.fence, self.repaired)
+        return replace(self, repaired=repaired, is_confirmed=self.is_confirmed & ~buckets)
 
     def with_inherited(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> Watermarks:
-        """Return a copy in which the empty `buckets` have the highest watermarks of the replicas in `sponsors`.
+        """Return a copy in which the empty `buckets` start anew, with the highest fences and purges of `sponsors`."""
+        renewed = self.with_fence(merge_versions(*(other.fence for other in sponsors)), buckets).with_empty(buckets)
+        return renewed.with_purge(merge_versions(*(other.purge_watermarks for other in sponsors)), buckets)
 
-        The local repaired watermark is replaced, because it describes the rows of an earlier tenure.
+    def with_admitted(self, shared: Watermarks, buckets: Buckets) -> Watermarks:
+        """Return the watermarks to save before the first row of `buckets` arrives, given those of :func:`combine`."""
+        is_lowered = buckets & ~self.is_confirmed & (shared.repaired < self.repaired)
+        lowered = replace(self, repaired=np.where(is_lowered, shared.repaired, self.repaired))
+        return lowered.with_purge(shared.purge_watermarks, buckets)
+
+    def with_pardon(self, shared: Watermarks, buckets: Buckets) -> Watermarks:
+        """Return a copy that is not stale in `buckets`, because an operator has accepted the risk."""
+        repaired = merge_versions(self.repaired, versions_in_buckets(shared.purge_watermarks, buckets))
+        return replace(self, fence=merge_versions(self.fence, repaired), repaired=repaired)
+
+    def with_confirmed_repair(self, as_of: int, purge_watermarks: Versions, buckets: Buckets) -> Watermarks:
+        """Return a copy in which `buckets` are repaired as of a version that their fence has reached (step 3).
+
+        `purge_watermarks` are the highest of all participants. They are adopted, because a purge must be remembered
+        even after every replica that performed it has been replaced.
         """
-        purge_watermarks = merge_versions(self.purge_watermarks, *(other.purge_watermarks for other in sponsors))
-        repaired = merge_versions(purge_watermarks, *(other.repaired for other in sponsors))
-        fence = merge_versions(repaired, *(other.fence for other in sponsors))
-        return Watermarks(
-            np.where(buckets, fence, self.fence),
-            np.where(buckets, repaired, self.repaired),
-            np.where(buckets, purge_watermarks, self.purge_watermarks),
+        # A confirmation may be late. A new replica that has admitted a stale one since must stay stale.
+        buckets = buckets & (purge_watermarks <= self.repaired)
+        adopted = self.with_purge(purge_watermarks, buckets).purge_watermarks
+        # A confirmed watermark promises tombstones, so it cannot keep a version that only an empty bucket justified.
+        repaired = merge_versions(
+            versions_in_buckets(self.repaired, self.is_confirmed), uniform_versions(as_of), adopted
         )
+        repaired = np.where(buckets, repaired, self.repaired)
+        return Watermarks(self.fence, repaired, adopted, is_confirmed=self.is_confirmed | buckets)
 
-    def with_purge(self, permitted: Versions) -> Watermarks:
-        """Return a copy with the purge watermarks raised to `permitted`. Store it *before* purging (step 6).
+    def with_purge(self, permitted: int | Versions, buckets: Buckets) -> Watermarks:
+        """Return a copy with the purge watermarks of `buckets` raised to `permitted`, or to their repaired ones."""
+        raised = np.minimum(versions_in_buckets(permitted, buckets), self.repaired)
+        return replace(self, purge_watermarks=merge_versions(self.purge_watermarks, raised))
 
-        `permitted` is capped at this replica's own repaired watermark.
-        """
-        purge_watermarks = merge_versions(self.purge_watermarks, np.minimum(permitted, self.repaired))
-        return replace(self, purge_watermarks=purge_watermarks)
-
-    def without_future_fence(self, version_max: int) -> Watermarks:
+    def without_future_fence(self, version_max: int, as_of: int) -> Watermarks:
         """Return a copy in which write fences above `version_max` (roughly the current time) are lowered.
 
         Such a fence was set by a clock that ran ahead, and would block all writes until real time catches up. It is
-        lowered to the repaired watermark. This is safe regardless of the current clock, because only confirmed sessions
-        rely on the fence, provided that no pending session is confirmed afterward (see :class:`RepairLedger`). The
-        repaired watermark is kept, because a replica that loses it must be wiped once the others have purged.
+        lowered to the repaired watermark. This is safe regardless of the current clock, provided that no pending repair
+        is confirmed afterward. A confirmed repaired watermark is kept, because the others may purge up to it. Any other
+        is lowered to `as_of`, the current cutoff version.
         """
-        fence = np.where(self.fence > np.uint64(version_max), self.repaired, self.fence)
-        return replace(self, fence=fence)
+        is_future = self.fence > np.uint64(version_max)
+        lowered = merge_versions(self.purge_watermarks, np.minimum(self.repaired, np.uint64(as_of)))
+        repaired = np.where(is_future & ~self.is_confirmed, lowered, self.repaired)
+        return replace(self, fence=np.where(is_future, repaired, self.fence), repaired=repaired)
 
 
-def find_stale_buckets(rows: RowDigests, repaired: Versions, purge_watermarks: Versions) -> Buckets:
-    """Return a mask of the buckets in which `rows` include one whose tombstone may have been purged elsewhere.
+def combine(replicas: Collection[Watermarks], buckets: Buckets) -> Watermarks:
+    """Return the watermarks of a single replica that stands for all `replicas`, with 0 outside `buckets`.
 
-    Args:
-        rows: Rows of the replica, which must have been read after raising its write fence to `purge_watermarks`.
-        repaired: The replica's repaired watermarks.
-        purge_watermarks: The highest purge watermarks of all participants.
+    It has the highest purge watermarks, and the lowest repaired watermarks of the replicas that are not stale. A stale
+    replica sends no rows, so it must not lower the watermarks of a new one.
     """
-    has_old_rows = np.zeros(BUCKETS, np.bool_)
-    is_old = find_rows_below(rows.tokens, rows.versions, purge_watermarks) & ~rows.tombstones
-    has_old_rows[bucket_of(rows.tokens[is_old])] = True
-    return has_old_rows & (repaired < purge_watermarks)
-
-
-def describe_stale_replica(
-    endpoint: str,
-    buckets: Buckets,
-    repaired: Versions,
-    purge_watermarks: Versions,
-    format_version: Callable[[int], str] = str,
-) -> str:
-    """Return the error message for a stale replica. The remedy comes first, because the message may be truncated.
-
-    Args:
-        endpoint: The endpoint of the stale replica.
-        buckets: The result of :func:`find_stale_buckets`, with at least one bucket set.
-        repaired: The replica's repaired watermarks.
-        purge_watermarks: The highest purge watermarks of all participants.
-        format_version: A function that formats a version as a human-readable time.
-    """
-    oldest_bucket = int(np.flatnonzero(buckets)[np.argmin(repaired[buckets])])
-    repair_status = (
-        f"not been repaired since {format_version(int(repaired[oldest_bucket]))}"
-        if repaired[oldest_bucket]
-        else "never been repaired"
-    )
-    return (
-        f"{endpoint} is stale and may resurrect deleted rows. Move its store aside and let repair fill a new one, or"
-        f" repair with --force and accept that risk. It has {repair_status},"
-        f" but tombstones older than {format_version(int(purge_watermarks[oldest_bucket]))} were purged"
-    )
+    purged = versions_in_buckets(merge_versions(*(replica.purge_watermarks for replica in replicas)), buckets)
+    current = [replica.repaired for replica in replicas if (replica.repaired >= purged).all()]
+    repaired = versions_in_buckets(np.minimum.reduce(current or [purged]), buckets)
+    return Watermarks(repaired, repaired, purged)
 
 
 # --- rules for a session ---
@@ -399,110 +363,43 @@ def counts_as_repaired(replicas: Collection[str], participants: Collection[str],
     return not restricted and set(replicas) <= set(participants)
 
 
-def _join_adjacent(ranges: Sequence[TokenRange]) -> list[TokenRange]:
-    """Return the same tokens as `ranges`, with each run of consecutive ranges as a single one."""
-    spans: list[list[int]] = []
-    for part in ranges:
-        if spans and spans[-1][1] + 1 == part.first:
-            spans[-1][1] = part.last
-        else:
-            spans.append([part.first, part.last])
-    return [TokenRange(first, last) for first, last in spans]
-
-
-def bucket_versions(completed: Sequence[tuple[TokenRange, int]], local_ranges: Sequence[TokenRange]) -> Versions:
-    """Return the version up to which complete sessions have repaired each bucket. Shape (256,).
-
-    The version of a bucket is the minimum over all of its tokens that this node replicates. It is 0 if no complete
-    session covers one of those tokens, or if the node replicates no token in the bucket.
-
-    Args:
-        completed: The range and version of each complete session. Where ranges overlap, the highest version applies.
-        local_ranges: The disjoint ranges that this node currently replicates.
-    """
-    if not completed:
-        return zero_versions()
-    local_ranges = _join_adjacent(local_ranges)
-    ranges = [*local_ranges, *(token_range for token_range, _ in completed)]
-    ends = [token for part in ranges for token in (part.first, part.last + 1)]
-    # All tokens between two consecutive boundaries belong to the same bucket and the same ranges.
-    boundaries = np.unique(
-        np.append(BUCKET_FIRST_TOKENS, np.array([token for token in ends if token <= TOKEN_MAX], np.uint64))
-    )
-    boundary_list = boundaries.tolist()
-
-    def find_segments(part: TokenRange) -> slice:
-        return slice(bisect_right(boundary_list, part.first) - 1, bisect_right(boundary_list, part.last))
-
-    versions = np.zeros(len(boundaries), np.uint64)
-    for token_range, version in sorted(completed, key=lambda entry: entry[1]):
-        versions[find_segments(token_range)] = version
-    is_local = np.zeros(len(boundaries), np.bool_)
-    for token_range in local_ranges:
-        is_local[find_segments(token_range)] = True
-    firsts = np.searchsorted(boundaries, BUCKET_FIRST_TOKENS)
-    lowest_versions: Versions = np.minimum.reduceat(np.where(is_local, versions, np.uint64(VERSION_MAX)), firsts)
-    return np.where(np.logical_or.reduceat(is_local, firsts), lowest_versions, np.uint64(0))
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class Confirmation:
-    """The statement that a range was repaired with all of its replicas (steps 5 and 6)."""
+    """The statement that a range was repaired with all of its replicas (steps 3 and 4)."""
 
     token_range: TokenRange
     purge_version: int
-    """The repaired watermark that every replica had recorded before the repair. Older tombstones may be purged."""
+    """The version up to which every replica had been confirmed before the repair. Older tombstones may be purged."""
     purge_watermarks: Versions
     """The highest purge watermarks of all replicas, with 0 outside the range. Shape (256,)."""
 
 
-class RangeVersions:
-    """The highest version that has been recorded for each of a bounded number of possibly overlapping ranges."""
-
-    def __init__(self) -> None:
-        self._versions: dict[TokenRange, int] = {}
-
-    def record(self, token_range: TokenRange, version: int) -> None:
-        """Record `version` for a range. Beyond the limit, the range that was recorded longest ago is forgotten."""
-        self._versions[token_range] = max(version, self._versions.pop(token_range, 0))
-        if len(self._versions) > RANGES_PER_REPAIR_MAX:
-            del self._versions[next(iter(self._versions))]
-
-    def clear(self) -> None:
-        """Forget all ranges."""
-        self._versions.clear()
-
-    def by_bucket(self, local_ranges: Sequence[TokenRange]) -> Versions:
-        """Return the version that applies to all tokens of `local_ranges` in each bucket. Shape (256,)."""
-        return bucket_versions(list(self._versions.items()), local_ranges)
-
-
 class RepairLedger:
-    """An in-memory record of the repairs that this replica has joined, and of the ranges that they have confirmed.
+    """An in-memory record of the repairs that this replica has joined.
 
     The ledger is deliberately kept in memory. Restoring a backup requires a restart, so a repair from before the
     restore can never be confirmed.
     """
 
     def __init__(self) -> None:
-        self._joined: dict[int, tuple[frozenset[TokenRange], int]] = {}
-        self.repaired: Final = RangeVersions()
-        """The version up to which each range has been repaired."""
-        self.purgeable: Final = RangeVersions()
-        """The version below which the tombstones of each range may be purged."""
+        self._joined: dict[int, tuple[Buckets, int]] = {}
 
-    def join(self, repair: int, ranges: Collection[TokenRange], as_of: int) -> None:
-        """Record that this replica joined `repair` for `ranges`, having raised its write fence to `as_of`."""
+    def join(self, repair: int, buckets: Buckets, as_of: int) -> None:
+        """Record that this replica joined `repair` for whole `buckets`, having raised their write fence to `as_of`."""
         self._joined.pop(repair, None)
-        self._joined[repair] = (frozenset(ranges), as_of)
+        self._joined[repair] = (buckets, as_of)
         if len(self._joined) > JOINED_REPAIRS_MAX:
             del self._joined[next(iter(self._joined))]
 
-    def confirm(self, repair: int, confirmations: Sequence[Confirmation]) -> list[Confirmation]:
-        """Record and return those `confirmations` for whose range this replica joined `repair`."""
-        joined_ranges, as_of = self._joined.get(repair, (frozenset(), 0))
-        accepted = [confirmation for confirmation in confirmations if confirmation.token_range in joined_ranges]
-        for confirmation in accepted:
-            self.repaired.record(confirmation.token_range, as_of)
-            self.purgeable.record(confirmation.token_range, min(confirmation.purge_version, as_of))
-        return accepted
+    def withdraw(self, buckets: Buckets) -> None:
+        """Prevent the repairs that have been joined so far from confirming `buckets`."""
+        self._joined = {repair: (joined & ~buckets, as_of) for repair, (joined, as_of) in self._joined.items()}
+
+    def confirm(self, watermarks: Watermarks, repair: int, confirmation: Confirmation, *, purge: bool) -> Watermarks:
+        """Return `watermarks` after step 3 and, if `purge` is set, step 4. Only the joined buckets change."""
+        joined, as_of = self._joined.get(repair, (no_buckets(), 0))
+        buckets = joined & whole_buckets(confirmation.token_range)
+        confirmed = watermarks.with_confirmed_repair(as_of, confirmation.purge_watermarks, buckets)
+        if not purge:
+            return confirmed
+        return confirmed.with_purge(min(confirmation.purge_version, as_of), buckets & confirmed.is_confirmed)

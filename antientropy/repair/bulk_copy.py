@@ -47,6 +47,7 @@ from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import in_thread
 from antientropy.replica.row_io import apply_rows
+from antientropy.replica.watermarks import check_not_in_future
 from antientropy.stores.base import RowStore
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.tasks import run_to_completion
@@ -299,6 +300,7 @@ async def _admit(
 ) -> None:
     """Apply the rule for stale replicas to the watermarks of ``peer``."""
     watermarks, buckets = codec.decode_watermarks(message, _FULL_RANGE), np.isin(range(BUCKETS), list(partitions))
-    registry.check_not_in_future(int(watermarks.purge_watermarks[buckets].max(initial=0)))
+    check_not_in_future(int(watermarks.purge_watermarks[buckets].max(initial=0)), registry.config, registry.clock())
+    await registry.initialize_watermarks(keyspace)
     admit = partial(registry.watermarks[keyspace].admit, local=registry.membership.local_endpoint, remote=peer)
     await registry.run_in_thread(admit, watermarks, buckets)

@@ -13,23 +13,26 @@ metadata, so the scrub resumes after a restart.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import Executor
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
+
 from antientropy import limits
 from antientropy.config import RepairConfig
+from antientropy.core import tombstones
 from antientropy.core.hashing import next_epoch
-from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, TokenRange, node_range
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKETS, node_range
 from antientropy.errors import StoreError
 from antientropy.limits import CLOCK_AHEAD_SECONDS_MAX, PURGE_ROWS_PER_SLICE_MAX
 from antientropy.repair.membership import Membership
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.replica.indexed import Replica, in_thread
-from antientropy.replica.watermarks import initialize_watermarks
+from antientropy.replica.watermarks import compute_repair_version
 from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
@@ -50,8 +53,8 @@ class Maintenance:
         clock: A function that returns the current time in seconds since the epoch.
         executor: The executor for blocking store operations.
         metrics: The metrics that count the results of the scrub.
-        is_repairing: A function that returns True while this node or a peer is comparing the replicas of a keyspace.
-            Nothing is purged meanwhile, because purging changes root hashes.
+        is_repairing: A function that returns True while a keyspace is being repaired or copied. Nothing is purged
+            meanwhile, because a peer that has been admitted may still send a row that a tombstone must defeat.
     """
 
     def __init__(
@@ -132,15 +135,26 @@ class Maintenance:
 
     # --- watermarks and tombstones ---
 
+    def _find_unused_buckets(self, keyspace: str) -> tombstones.Buckets:
+        """Return a mask of the buckets of which this node holds no token, and on which no session is still working."""
+        is_unused = ~tombstones.no_buckets()
+        for local_range in self._membership.ranges(keyspace):
+            is_unused &= ~tombstones.overlapping_buckets(local_range.token_range)
+        for bucket in np.flatnonzero(is_unused).tolist():
+            is_unused[bucket] = not self._peer_service.is_leased(keyspace, node_range(BUCKET_LEVEL, bucket))
+        return is_unused
+
     async def _reconcile_watermarks(self, keyspace: str) -> None:
-        """Initialize the watermarks of an empty store, and roll back any write fence that is in the future."""
+        """Roll back any write fence that is in the future, and renew new buckets and those that are not in use."""
         watermark_store, config, now = self._peer_service.watermarks[keyspace], self._config, self._clock()
         if config.version_at is None:
             return
         version_max = config.version_at(now + CLOCK_AHEAD_SECONDS_MAX)
-        if await in_thread(self._executor, watermark_store.lower_future_fences, version_max):
+        as_of = compute_repair_version(config, now)
+        if await in_thread(self._executor, watermark_store.lower_future_fences, version_max, as_of):
             logger.warning("keyspace %s: rolled back a write fence that was set while the clock was ahead", keyspace)
-        await in_thread(self._executor, initialize_watermarks, watermark_store, config, now)
+        await in_thread(self._executor, watermark_store.initialize, as_of)
+        await in_thread(self._executor, watermark_store.renew, as_of, self._find_unused_buckets(keyspace))
         watermarks = await in_thread(self._executor, watermark_store.read)
         highest_version = int(watermarks.repaired.max())
         if config.version_time is not None and highest_version > max(self._last_logged_version, version_max):
@@ -165,17 +179,15 @@ class Maintenance:
         await self._reconcile_watermarks(keyspace)
         removed_count, batch_size = 0, PURGE_ROWS_PER_SLICE_MAX
         while batch_size >= PURGE_ROWS_PER_SLICE_MAX and not self._is_repairing(keyspace):
-            local_ranges = [local_range.token_range for local_range in self._membership.ranges(keyspace)]
-            batch_size = await in_thread(self._executor, self._purge_batch, keyspace, local_ranges)
+            batch_size = await in_thread(self._executor, self._purge_batch, keyspace)
             removed_count += batch_size
         return removed_count
 
-    def _purge_batch(self, keyspace: str, local_ranges: Sequence[TokenRange]) -> int:
-        store, watermark_store = self._replicas[keyspace].store, self._peer_service.watermarks[keyspace]
+    def _purge_batch(self, keyspace: str) -> int:
+        store = self._replicas[keyspace].store
         if not store.tombstone_count:
-            watermark_store.discard_purge_limits()
             return 0
-        purge_watermarks = watermark_store.read_with_pending_purge(local_ranges).purge_watermarks
+        purge_watermarks = self._peer_service.watermarks[keyspace].read().purge_watermarks
         removed_count = store.purge(purge_watermarks, PURGE_ROWS_PER_SLICE_MAX) if purge_watermarks.any() else 0
         if removed_count:
             logger.info("purged %d tombstones of keyspace %s", removed_count, keyspace)

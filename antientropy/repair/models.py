@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
+from antientropy.errors import StaleReplicaError
 
 if TYPE_CHECKING:  # Importing this at run time would make programs that only print reports load numpy.
     from antientropy.core.merkle import Root
@@ -140,10 +141,13 @@ class RepairFault:
     Attributes:
         reason: A human-readable description.
         token_ranges: The affected ranges. It is empty if ``reason`` names a replica that was skipped altogether.
+        stale_error: The error that names both replicas, if one was rejected as stale. It is set only in the process
+            that coordinates the repair.
     """
 
     reason: str
     token_ranges: tuple[TokenRange, ...] = ()
+    stale_error: StaleReplicaError | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

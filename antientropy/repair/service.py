@@ -533,7 +533,8 @@ class RepairService:
         return replica
 
     def _is_repairing(self, keyspace: str) -> bool:
-        return bool(self.peer_service.session_count) or any(
+        # A lease also covers a bulk copy, whose source may still send a row that a purgeable tombstone shadows.
+        return self.peer_service.is_leased(keyspace, TokenRange.full()) or any(
             repair.context.keyspace == keyspace for repair in self._repairs.values()
         )
 

@@ -70,7 +70,7 @@ class ValidateRequest(_message.Message):
         PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
         REPLICAS_HASH_FIELD_NUMBER: _builtins.int
         first_token: _builtins.int
-        """The bounds, the root and the purge watermarks are encoded as in CompareRequest."""
+        """The bounds and the root are encoded as in CompareRequest, and the purge watermarks as in Watermarks."""
         tokens_after: _builtins.int
         root_digest: _builtins.bytes
         row_count: _builtins.int
@@ -171,39 +171,41 @@ class ValidateResponse(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         OUTCOME_FIELD_NUMBER: _builtins.int
-        REPAIRED_VERSION_FIELD_NUMBER: _builtins.int
-        PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+        CONFIRMED_VERSION_FIELD_NUMBER: _builtins.int
         outcome: Global___ValidateResponse.Outcome.ValueType
-        repaired_version: _builtins.bytes
-        """The participant's lowest repaired watermark in the range."""
-        purge_watermarks: _builtins.bytes
-        """The higher of both sides' purge watermarks. If empty, those of the request apply."""
+        confirmed_version: _builtins.bytes
+        """The version up to which the participant has been confirmed in all whole buckets of the range."""
         def __init__(
             self,
             *,
             outcome: Global___ValidateResponse.Outcome.ValueType = ...,
-            repaired_version: _builtins.bytes = ...,
-            purge_watermarks: _builtins.bytes = ...,
+            confirmed_version: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "purge_watermarks", b"purge_watermarks", "repaired_version", b"repaired_version"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_version", b"confirmed_version", "outcome", b"outcome"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     RANGES_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValidateResponse.Range]:
         """One entry for each range of the request."""
+
+    @_builtins.property
+    def watermarks(self) -> Global___Watermarks:
+        """The participant's watermarks, from the first token of the request to the last."""
 
     def __init__(
         self,
         *,
         ranges: _abc.Iterable[Global___ValidateResponse.Range] | None = ...,
+        watermarks: Global___Watermarks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -224,7 +226,7 @@ class ConfirmRequest(_message.Message):
         first_token: _builtins.int
         tokens_after: _builtins.int
         purge_version: _builtins.bytes
-        """The repaired watermark that every replica had recorded before this repair. Older tombstones may be purged."""
+        """The version up to which every replica had been confirmed before this repair. Older tombstones may be purged."""
         purge_watermarks: _builtins.bytes
         """The highest purge watermarks of all replicas."""
         def __init__(
@@ -718,12 +720,13 @@ class CompareRequest(_message.Message):
     HASH_SCHEME_FIELD_NUMBER: _builtins.int
     ROOT_DIGEST_FIELD_NUMBER: _builtins.int
     ROW_COUNT_FIELD_NUMBER: _builtins.int
-    PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
     KEYSPACE_FIELD_NUMBER: _builtins.int
     FIRST_TOKEN_FIELD_NUMBER: _builtins.int
     TOKENS_AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     FORCED_FIELD_NUMBER: _builtins.int
+    PREVIEW_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session ID. The coordinator chooses one that is greater than its earlier ones. It may be 0 only with OPEN_NONE."""
     sequence: _builtins.int
@@ -736,12 +739,8 @@ class CompareRequest(_message.Message):
     root_digest: _builtins.bytes
     """The 16-byte XOR of the epoch digests of all rows in the range, or empty if there are no rows."""
     row_count: _builtins.int
-    purge_watermarks: _builtins.bytes
-    """The purge watermark of each bucket in the range. Tombstones with a lower version are excluded. This is a packed
-    column or, if all are equal, the byte 255 followed by one version as in ValidateRequest. If empty, all are 0.
-    """
     keyspace: _builtins.str
-    """The keyspace. This and the following fields, except `forced`, are omitted once the session is open."""
+    """The keyspace. This and the following fields, except the flags, are omitted once the session is open."""
     first_token: _builtins.int
     """The first token of the range. Both bounds are inclusive, and the default values denote the full range."""
     tokens_after: _builtins.int
@@ -752,6 +751,12 @@ class CompareRequest(_message.Message):
     """
     forced: _builtins.bool
     """Whether to include stale replicas. If set, no tombstones are excluded, regardless of the purge watermarks."""
+    preview: _builtins.bool
+    """Whether no rows will be streamed, so that the participant checks the watermarks but does not save them."""
+    @_builtins.property
+    def watermarks(self) -> Global___Watermarks:
+        """The combined watermarks of all replicas in the session. Tombstones below the purge watermarks are excluded."""
+
     def __init__(
         self,
         *,
@@ -761,16 +766,17 @@ class CompareRequest(_message.Message):
         hash_scheme: _builtins.int = ...,
         root_digest: _builtins.bytes = ...,
         row_count: _builtins.int = ...,
-        purge_watermarks: _builtins.bytes = ...,
+        watermarks: Global___Watermarks | None = ...,
         keyspace: _builtins.str = ...,
         first_token: _builtins.int = ...,
         tokens_after: _builtins.int = ...,
         owner: _builtins.str = ...,
         forced: _builtins.bool = ...,
+        preview: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "purge_watermarks", b"purge_watermarks", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -782,18 +788,20 @@ class CompareResponse(_message.Message):
 
     EQUAL_FIELD_NUMBER: _builtins.int
     ROW_COUNT_DELTA_FIELD_NUMBER: _builtins.int
-    PURGE_WATERMARKS_FIELD_NUMBER: _builtins.int
+    WATERMARKS_FIELD_NUMBER: _builtins.int
     HASH_SCHEME_FIELD_NUMBER: _builtins.int
     REJECTION_FIELD_NUMBER: _builtins.int
     equal: _builtins.bool
     row_count_delta: _builtins.int
     """The participant's row count minus the one in the request. It is set only if the roots differ."""
-    purge_watermarks: _builtins.bytes
-    """The higher of both sides' purge watermarks, encoded as in the request. If empty, those of the request apply."""
     hash_scheme: _builtins.int
     """The participant's hash scheme, if it differs from the request's. The side with the lower epoch rebuilds its index,
     and the coordinator then retries.
     """
+    @_builtins.property
+    def watermarks(self) -> Global___Watermarks:
+        """The participant's watermarks, if it has purged more or been repaired less than the request states."""
+
     @_builtins.property
     def rejection(self) -> Global___Rejection:
         """If set, nothing was compared and no session is open."""
@@ -803,13 +811,13 @@ class CompareResponse(_message.Message):
         *,
         equal: _builtins.bool = ...,
         row_count_delta: _builtins.int = ...,
-        purge_watermarks: _builtins.bytes = ...,
+        watermarks: Global___Watermarks | None = ...,
         hash_scheme: _builtins.int = ...,
         rejection: Global___Rejection | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["rejection", b"rejection", "watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "hash_scheme", b"hash_scheme", "purge_watermarks", b"purge_watermarks", "rejection", b"rejection", "row_count_delta", b"row_count_delta"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["equal", b"equal", "hash_scheme", b"hash_scheme", "rejection", b"rejection", "row_count_delta", b"row_count_delta", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -835,7 +843,7 @@ class Rejection(_message.Message):
         KIND_HASH_VERSION: Rejection._Kind.ValueType  # 3
         """The participant does not support the coordinator's version of the hash functions."""
         KIND_STALE_REPLICA: Rejection._Kind.ValueType  # 4
-        """The replica was down for longer than tombstones were kept."""
+        """The participant or another replica of the session is stale. The watermarks in the response show which."""
         KIND_NOT_READY: Rejection._Kind.ValueType  # 5
         """The participant is still building its index."""
         KIND_NOT_A_REPLICA: Rejection._Kind.ValueType  # 6
@@ -850,7 +858,7 @@ class Rejection(_message.Message):
     KIND_HASH_VERSION: Rejection.Kind.ValueType  # 3
     """The participant does not support the coordinator's version of the hash functions."""
     KIND_STALE_REPLICA: Rejection.Kind.ValueType  # 4
-    """The replica was down for longer than tombstones were kept."""
+    """The participant or another replica of the session is stale. The watermarks in the response show which."""
     KIND_NOT_READY: Rejection.Kind.ValueType  # 5
     """The participant is still building its index."""
     KIND_NOT_A_REPLICA: Rejection.Kind.ValueType  # 6

@@ -1,6 +1,7 @@
 """A step-by-step model of replicas that write, delete, repair, purge, crash and lose their disks.
 
 The model applies the rules in ``antientropy.core.tombstones`` to simulated stores, messages and sessions, without I/O.
+Two sessions can run concurrently, over all keys or over a part of a bucket, and either may be a bulk copy.
 A history is a list of integers, each of which selects one of the enabled steps. Subclass :class:`Rules` to plant a bug.
 """
 
@@ -14,9 +15,8 @@ from typing import Any, Final
 import numpy as np
 
 from antientropy.core import tombstones
-from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import BUCKETS, TokenRange
-from antientropy.core.tombstones import Buckets, Confirmation, RepairLedger, Versions, Watermarks
+from antientropy.core.tokens import BUCKETS, TOKEN_MAX, TokenRange
+from antientropy.core.tombstones import Confirmation, RepairLedger, Versions, Watermarks
 
 RowState = tuple[int, bool]
 """The version of a row, and whether the row is a tombstone."""
@@ -28,6 +28,8 @@ Step = tuple[Any, ...]
 TOKENS: Final = {"a": 5, "b": 9, "c": 2**63}
 EVERY_BUCKET: Final = np.ones(BUCKETS, np.bool_)
 FULL: Final = TokenRange.full()
+#: The ranges of sessions. The last two cut the bucket that two keys share.
+RANGES: Final = (FULL, TokenRange(0, 7), TokenRange(8, TOKEN_MAX))
 
 
 def bucket_of(key: str) -> int:
@@ -43,7 +45,7 @@ class LiveRowLostError(AssertionError):
 
 
 class HealthyReplicaRejectedError(AssertionError):
-    """A liveness violation: a replica that never left and was never restored was rejected as stale."""
+    """A liveness violation: a replica was rejected as stale, although neither it nor its source was away."""
 
 
 @dataclass
@@ -53,15 +55,13 @@ class Replica:
     name: str
     rows: Rows = field(default_factory=dict)
     watermarks: Watermarks = field(default_factory=Watermarks)
-    verified: Versions = field(default_factory=tombstones.zero_versions)
-    """The purge watermarks against which the rows on this disk have passed the stale check."""
     alive: bool = True
     was_away: bool = False
-    """True if this disk has left the replica set or comes from a backup. Only the invariant checks use it."""
+    """True if this disk, or one that may have filled it, has left the replica set or comes from a backup. Only the
+    invariant checks use it."""
     ledger: RepairLedger = field(default_factory=RepairLedger)
-    session: int = 0
-    """The number of the open session, or 0 if there is none."""
-    snapshot: Rows = field(default_factory=dict)
+    leases: dict[int, TokenRange] = field(default_factory=dict)
+    """The range of each open session, by its number."""
     pending_purge: Versions = field(default_factory=tombstones.zero_versions)
     """The purge watermarks of a purge that has not finished yet. A crash clears them."""
     highest_versions: dict[str, int] = field(default_factory=dict)
@@ -71,16 +71,6 @@ class Replica:
         if key not in self.rows or row > self.rows[key]:
             self.rows[key] = row
             self.highest_versions[key] = max(self.highest_versions.get(key, 0), row[0])
-
-    def find_stale_buckets(self, purge_watermarks: Versions) -> Buckets:
-        rows = sorted((TOKENS[key], version, deleted) for key, (version, deleted) in self.rows.items())
-        digests = RowDigests.from_lists(
-            [token for token, _, _ in rows],
-            [version for _, version, _ in rows],
-            [bytes([0x80 * deleted]) + bytes(15) for _, _, deleted in rows],
-        )
-        repaired = tombstones.merge_versions(self.watermarks.repaired, self.verified)
-        return tombstones.find_stale_buckets(digests, repaired, purge_watermarks)
 
 
 class Rules:
@@ -97,31 +87,39 @@ class Rules:
     """Step 1. If False, a replica reads its rows before it raises its write fence."""
     leased_ranges_are_unequal = True
     """Step 1. If False, equal replicas are confirmed although a session is still open on one of them."""
-    rejects_stale_replicas = True
-    """Step 2."""
-    stale_check_raises_fence = True
-    """Step 2."""
-    records_stale_check = True
-    """Step 2. If False, old rows from an unconfirmed repair make their receiver stale."""
     hides_expired_tombstones = True
-    """Step 3."""
+    """Step 1."""
+    rejects_stale_replicas = True
+    """The rule for stale replicas."""
+    adopts_purge_before_rows = True
+    """The rule for stale replicas. If False, a new replica learns of a purge only from a confirmation."""
+    lowers_unconfirmed_watermark = True
+    """The rule for stale replicas. If False, a new replica vouches for the rows of whoever fills it."""
+    renews_empty_buckets = True
+    """If False, a bucket keeps its watermarks while the node does not replicate it."""
     pushes_need_their_session = True
-    """Step 4."""
-    streams_current_rows = True
-    """Step 4. If False, rows are sent from the snapshot, which is older than the rows that step 2 has checked."""
+    """Step 2."""
     confirms_all_at_once = True
-    """Step 5. If False, a replica whose rows match the coordinator's records the repair immediately."""
+    """Step 3. If False, a replica whose rows match the coordinator's records the repair immediately."""
+    confirms_whole_buckets = True
+    """Step 3. If False, the repair of a part of a bucket confirms all of it."""
     restart_clears_ledger = True
-    """Step 5. If False, a repair that a replica joined before a restart is confirmed afterward."""
+    """Step 3. If False, a repair that a replica joined before a restart is confirmed afterward."""
+    stale_replica_ignores_confirmation = True
+    """Step 3. If False, a late confirmation hides that a new replica has since been filled by a stale one."""
     purges_below_earlier_repair = True
-    """Step 6. If False, a confirmation permits purging below the version of its own repair."""
+    """Step 4. If False, a confirmation permits purging below the version of its own repair."""
+    purge_needs_confirmed_watermarks = True
+    """Step 4. If False, the watermark of a new replica permits a purge, although it may still fall."""
+    purge_waits_for_sessions = True
+    """Step 4. If False, a late confirmation purges a tombstone while the row that it shadows is still arriving."""
     records_before_purge = True
-    """Step 6."""
+    """The purge watermark."""
 
 
 @dataclass
 class Session:
-    """The state of one simulated repair, from its validation to its confirmation."""
+    """The state of one simulated repair, from its validation to its confirmation, or of one bulk copy."""
 
     number: int
     coordinator: str
@@ -129,15 +127,26 @@ class Session:
     as_of: int
     steps: list[tuple[str, str]]
     """The remaining steps in order, as (step name, replica name or push index)."""
+    token_range: TokenRange = FULL
     pushes: list[tuple[str, str, str]] = field(default_factory=list)
     """The source, the target and the key of each push."""
     unconfirmed: set[str] = field(default_factory=set)
-    purge_watermarks: Versions = field(default_factory=tombstones.zero_versions)
+    reported: dict[str, Watermarks] = field(default_factory=dict)
+    """The watermarks that each participant has last reported."""
+    shared: Watermarks = field(default_factory=Watermarks)
+    """The combined watermarks."""
     purge_version: int = 0
-    """The lowest repaired watermark that the participants have reported."""
+    """The lowest confirmed version that the participants have reported."""
     root: Rows = field(default_factory=dict)
     """The coordinator's rows during validation."""
+    snapshots: dict[str, Rows] = field(default_factory=dict)
     is_equal: bool = True
+    has_source_been_away: bool = False
+    """Only the invariant checks use it."""
+
+    @property
+    def buckets(self) -> tombstones.Buckets:
+        return tombstones.overlapping_buckets(self.token_range)
 
 
 class Model:
@@ -147,14 +156,16 @@ class Model:
         self.rules, self.delay = rules, delay
         self.now = 1
         self.keys = keys
-        self.replicas = {name: Replica(name, watermarks=Watermarks.for_new_store(0)) for name in names}
+        self.replicas = {name: Replica(name) for name in names}
         self.members = set(self.replicas)
         self.deleted: dict[int, bool] = {}
         """A mapping from each write's version to whether the write was a delete."""
         self.delayed_writes: list[tuple[str, str, RowState]] = []
         self.delayed_pushes: list[tuple[int, str, str, RowState]] = []
-        self.backups: list[tuple[str, Rows, Watermarks, Versions, dict[str, int]]] = []
+        self.backups: list[tuple[str, Rows, Watermarks, dict[str, int]]] = []
         self.session: Session | None = None
+        self.suspended_session: Session | None = None
+        """The other one of two concurrent sessions."""
         self.session_count = 0
         self.finished_sessions: list[Session] = []
         self.counts: Counter[str] = Counter()
@@ -200,13 +211,16 @@ class Model:
             (6, [(self.join, name) for name in sorted(set(self.replicas) - self.members)]),
         ]
         if self.session is not None:
-            step_groups += [(40, [(self.advance,)]), (1, [(self.abandon,)])]
+            step_groups += [(40, [(self.advance,)]), (1, [(self.abandon,)]), (4, [(self.switch,)])]
         else:
             step_groups += [
                 (8, [(self.start_session, name, False) for name in full_repair_coordinators]),
                 # A purge needs two complete repairs, which would be too rare if every one could be interrupted.
                 (8, [(self.run_full_repair, name) for name in full_repair_coordinators]),
                 (2, [(self.start_session, name, True) for name in alive]),
+                (2, [(self.start_session, name, False, part) for name in alive for part in RANGES[1:]]),
+                (3, [(self.start_copy, source, target) for source in alive for target in alive if source != target]),
+                (8, [(self.switch,)] if self.suspended_session else []),
             ]
         return [(weight, steps) for weight, steps in step_groups if steps]
 
@@ -265,7 +279,7 @@ class Model:
         """Deliver a duplicate or long-delayed push."""
         session, name, key, row = self.delayed_pushes[number]
         replica = self.replicas[name]
-        if replica.alive and (replica.session == session or not self.rules.pushes_need_their_session):
+        if replica.alive and (session in replica.leases or not self.rules.pushes_need_their_session):
             replica.put(key, row)
         else:
             del self.delayed_pushes[number]
@@ -275,38 +289,44 @@ class Model:
     def crash(self, name: str) -> None:
         replica = self.replicas[name]
         replica.alive = False
-        replica.session, replica.snapshot = 0, {}
+        replica.leases = {}
         if self.rules.restart_clears_ledger:
             replica.ledger = RepairLedger()
         replica.pending_purge = tombstones.zero_versions()
         self.finished_sessions = [one for one in self.finished_sessions if one.coordinator != name]
         if self.session is not None and self.session.coordinator == name:
             self.session = None
+        if self.suspended_session is not None and self.suspended_session.coordinator == name:
+            self.suspended_session = None
 
     def start(self, name: str) -> None:
-        self.replicas[name].alive = True
+        replica = self.replicas[name]
+        replica.alive = True
+        self.renew(replica, ~replica.watermarks.is_confirmed & ((replica.watermarks.fence > 0) | (not replica.rows)))
+
+    def renew(self, replica: Replica, buckets: tombstones.Buckets) -> None:
+        is_empty = buckets.copy()
+        is_empty[[bucket_of(key) for key in replica.rows]] = False
+        replica.watermarks = replica.watermarks.with_fence(self.as_of(), buckets).with_empty(is_empty)
+        replica.ledger.withdraw(buckets)
 
     def back_up(self, name: str) -> None:
         replica = self.replicas[name]
         if len(self.backups) < 3:
-            self.backups.append(
-                (name, dict(replica.rows), replica.watermarks, replica.verified, dict(replica.highest_versions))
-            )
+            self.backups.append((name, dict(replica.rows), replica.watermarks, dict(replica.highest_versions)))
 
     def restore(self, number: int, with_watermarks: bool) -> None:
-        name, rows, watermarks, verified, highest_versions = self.backups.pop(number)
+        name, rows, watermarks, highest_versions = self.backups.pop(number)
         if self.has_only_copy_of_purge_watermarks(name):
             return
         self.crash(name)
         replica = self.replicas[name]
         replica.rows, replica.watermarks, replica.highest_versions = dict(rows), watermarks, dict(highest_versions)
-        replica.verified, replica.was_away = verified if with_watermarks else tombstones.zero_versions(), True
+        replica.was_away = True
         if not with_watermarks:
             # A new store adopts the old rows without their watermarks.
-            replica.watermarks, replica.highest_versions = (
-                Watermarks(),
-                {key: version for key, (version, _) in rows.items()},
-            )
+            replica.watermarks = Watermarks()
+            replica.highest_versions = {key: version for key, (version, _) in rows.items()}
         self.counts["restored"] += 1
 
     def has_only_copy_of_purge_watermarks(self, name: str) -> bool:
@@ -324,8 +344,8 @@ class Model:
     def reset_store(self, name: str) -> None:
         self.crash(name)
         replica = self.replicas[name]
-        replica.rows, replica.highest_versions, replica.watermarks = {}, {}, Watermarks.for_new_store(self.as_of())
-        replica.verified, replica.was_away = tombstones.zero_versions(), name not in self.members
+        replica.rows, replica.highest_versions, replica.watermarks = {}, {}, Watermarks()
+        replica.was_away = False
         self.backups = [one for one in self.backups if one[0] != name]
 
     def leave(self, name: str) -> None:
@@ -337,10 +357,15 @@ class Model:
 
     def join(self, name: str) -> None:
         self._abort_sessions()
+        replica = self.replicas[name]
+        replica.leases = {}
+        replica.was_away = bool(replica.rows)
+        if self.rules.renews_empty_buckets:
+            self.renew(replica, EVERY_BUCKET)
         self.members.add(name)
 
     def _abort_sessions(self) -> None:
-        self.session = None
+        self.session = self.suspended_session = None
         self.finished_sessions = []
 
     # --- Repair ---
@@ -348,7 +373,7 @@ class Model:
     def as_of(self) -> int:
         return max(0, self.now + 1 - self.delay)
 
-    def start_session(self, coordinator: str, restricted: bool) -> None:
+    def start_session(self, coordinator: str, restricted: bool, token_range: TokenRange = FULL) -> None:
         alive = self._list_alive_members()
         participants = [coordinator, *[name for name in alive if name != coordinator]]
         if restricted and len(participants) > 2:
@@ -366,9 +391,22 @@ class Model:
             coordinator=coordinator,
             participants=tuple(participants),
             as_of=as_of,
+            token_range=token_range,
             purge_version=as_of,
             steps=[*((step, name) for name in participants for step in order), ("compare_roots", coordinator)],
         )
+
+    def start_copy(self, source: str, target: str) -> None:
+        """Start sending all rows of `source`, without a comparison."""
+        self.session_count += 1
+        steps = [("lease", target), ("admit_pair", source), ("admit_pair", target)]
+        steps += [("push", str(index)) for index in range(len(self.keys))]
+        pushes = [(source, target, key) for key in self.keys]
+        self.session = Session(self.session_count, target, (target, source), 0, steps, pushes=pushes, is_equal=False)
+
+    def switch(self) -> None:
+        self.session, self.suspended_session = self.suspended_session, self.session
+        self.counts["concurrent"] += bool(self.session and self.suspended_session)
 
     def abandon(self) -> None:
         """Drop the session on the coordinator only. Peers accept its pushes until the next session starts."""
@@ -390,67 +428,98 @@ class Model:
         else:
             getattr(self, step)(session, self.replicas[name])
 
+    def get_confirmed_range(self, session: Session) -> TokenRange:
+        return session.token_range if self.rules.confirms_whole_buckets else FULL
+
     def join_repair(self, session: Session, replica: Replica) -> None:
+        token_range = self.get_confirmed_range(session)
         if session.as_of:
-            replica.watermarks = replica.watermarks.with_fence(session.as_of, EVERY_BUCKET)
-            replica.ledger.join(session.number, [FULL], session.as_of)
+            replica.watermarks = replica.watermarks.with_fence(session.as_of, session.buckets)
+            replica.ledger.join(session.number, tombstones.whole_buckets(token_range), session.as_of)
+        watermarks = replica.watermarks
+        if not self.rules.purge_needs_confirmed_watermarks:
+            watermarks = replace(watermarks, is_confirmed=EVERY_BUCKET)
         if self.rules.purges_below_earlier_repair:
-            session.purge_version = min(session.purge_version, int(replica.watermarks.repaired.min()))
+            session.purge_version = min(session.purge_version, watermarks.get_confirmed_version(token_range))
+
+    def report(self, session: Session, replica: Replica) -> None:
+        session.reported[replica.name] = replica.watermarks
+        session.has_source_been_away |= replica.was_away
 
     def read_root(self, session: Session, replica: Replica) -> None:
-        coordinator = self.replicas[session.coordinator].watermarks
-        purge_watermarks = tombstones.merge_versions(coordinator.purge_watermarks, replica.watermarks.purge_watermarks)
-        root = self.drop_expired_tombstones(replica.rows, purge_watermarks)
+        self.report(session, replica)
+        pair = tombstones.combine([session.reported[session.coordinator], replica.watermarks], session.buckets)
+        root = self.read_rows(session, replica.rows, pair.purge_watermarks)
         if replica.name == session.coordinator:
             session.root = root
-        is_leased = replica.session and self.rules.leased_ranges_are_unequal
-        if root != session.root or is_leased or (purge_watermarks > coordinator.repaired).any():
+        is_leased = any(part.intersection(session.token_range) for part in replica.leases.values())
+        if root != session.root or (is_leased and self.rules.leased_ranges_are_unequal):
             session.is_equal = False
-        session.purge_watermarks = tombstones.merge_versions(session.purge_watermarks, purge_watermarks)
 
     def compare_roots(self, session: Session, coordinator: Replica) -> None:
-        """Go straight to the confirmation if all roots are equal, and run a session otherwise."""
+        """Go straight to the confirmation, unless a root differs or a replica is stale."""
+        session.shared = tombstones.combine(session.reported.values(), session.buckets)
+        if any(one.find_stale_buckets(session.shared, session.buckets).any() for one in session.reported.values()):
+            session.is_equal = False
         if session.is_equal:
             self.counts["confirmed without a session"] += bool(session.as_of)
         else:
-            session.steps += [*(("open_snapshot", name) for name in session.participants), ("plan", coordinator.name)]
+            self.start_comparison(session)
 
-    def open_snapshot(self, session: Session, replica: Replica) -> None:
-        replica.session, replica.snapshot = session.number, dict(replica.rows)
-        session.purge_watermarks = tombstones.merge_versions(
-            session.purge_watermarks, replica.watermarks.purge_watermarks
-        )
+    def start_comparison(self, session: Session) -> None:
+        session.steps = [*(("open_snapshot", name) for name in session.participants), ("plan", session.coordinator)]
 
-    def check_stale(self, replica: Replica, purge_watermarks: Versions) -> bool:
-        """Return True if the replica is stale. Otherwise, make sure that it stays clean."""
-        if not (replica.watermarks.repaired < purge_watermarks).any():
-            return False
-        if self.rules.stale_check_raises_fence:
-            fence = tombstones.merge_versions(replica.watermarks.fence, purge_watermarks)
-            replica.watermarks = replace(replica.watermarks, fence=fence)
-        if replica.find_stale_buckets(purge_watermarks).any():
+    def lease(self, session: Session, replica: Replica) -> None:
+        """Open the session. The lease of any session that overlaps it expires first."""
+        others = {number: part for number, part in replica.leases.items() if not part.intersection(session.token_range)}
+        replica.leases = others | {session.number: session.token_range}
+        self.report(session, replica)
+
+    def admit(self, session: Session, replica: Replica, shared: Watermarks) -> bool:
+        """Apply the rule for stale replicas to `replica`. If it is stale, end the session and return False."""
+        before = replica.watermarks
+        if self.rules.rejects_stale_replicas and before.find_stale_buckets(shared, session.buckets).any():
             if not replica.was_away:
                 raise HealthyReplicaRejectedError(replica.name)
-            return True
-        for key, (version, deleted) in replica.rows.items():
-            bucket = bucket_of(key)
-            if deleted and max(version, replica.watermarks.repaired[bucket]) < purge_watermarks[bucket]:
-                # A delete that only this replica has accepted is lost, as documented. If another replica has seen it
-                # too, the invariant still holds it against that replica.
-                replica.highest_versions[key] = 0
-        if self.rules.records_stale_check:
-            replica.verified = tombstones.merge_versions(replica.verified, purge_watermarks)
-        return False
+            self.counts["stale replica rejected"] += 1
+            self.session = None
+            return False
+        after = before.with_admitted(shared, session.buckets)
+        if not self.rules.lowers_unconfirmed_watermark:
+            after = replace(after, repaired=before.repaired)
+        if not self.rules.adopts_purge_before_rows:
+            after = replace(after, purge_watermarks=before.purge_watermarks)
+        if session.has_source_been_away and (after.repaired < before.repaired).any():
+            replica.was_away = True
+        replica.watermarks = after
+        return True
+
+    def admit_pair(self, session: Session, replica: Replica) -> None:
+        if replica.name != session.coordinator:
+            self.lease(session, replica)
+        [peer] = [watermarks for name, watermarks in session.reported.items() if name != replica.name]
+        session.shared = tombstones.combine([replica.watermarks, peer], session.buckets)
+        if self.rules.rejects_stale_replicas and peer.find_stale_buckets(session.shared, session.buckets).any():
+            self.session = None
+        else:
+            self.admit(session, replica, session.shared)
+
+    def open_snapshot(self, session: Session, replica: Replica) -> None:
+        self.lease(session, replica)
+        if replica.name == session.coordinator:
+            session.shared = tombstones.combine(session.reported.values(), session.buckets)
+        if self.admit(session, replica, tombstones.combine([replica.watermarks, session.shared], session.buckets)):
+            self.report(session, replica)
+            session.snapshots[replica.name] = dict(replica.rows)
 
     def plan(self, session: Session, coordinator: Replica) -> None:
-        if self.rules.rejects_stale_replicas:
-            for name in session.participants:
-                if self.check_stale(self.replicas[name], session.purge_watermarks):
-                    self.counts["stale replica rejected"] += 1
-                    self.session = None
-                    return
+        self.report(session, coordinator)
+        is_outdated = not all(one.is_within(session.shared, session.buckets) for one in session.reported.values())
+        if is_outdated and self.rules.rejects_stale_replicas:
+            self.start_comparison(session)
+            return
         views = {
-            name: self.drop_expired_tombstones(self.replicas[name].snapshot, session.purge_watermarks)
+            name: self.read_rows(session, session.snapshots[name], session.shared.purge_watermarks)
             for name in session.participants
         }
         if not self.rules.confirms_all_at_once and session.as_of:
@@ -465,23 +534,21 @@ class Model:
                     session.pushes.append((source, name, key))
                     session.steps.append(("push", str(len(session.pushes) - 1)))
 
-    def drop_expired_tombstones(self, rows: Rows, watermarks: Versions) -> Rows:
-        if not rows or not self.rules.hides_expired_tombstones:
-            return dict(rows)
-        purge_watermarks = watermarks.tolist()
+    def read_rows(self, session: Session, rows: Rows, watermarks: Versions) -> Rows:
+        """Return the rows in the session's range, without expired tombstones."""
         return {
             key: (version, deleted)
             for key, (version, deleted) in rows.items()
-            if not (deleted and tombstones.is_below(TOKENS[key], version, purge_watermarks))
+            if session.token_range.contains(TOKENS[key])
+            and not (self.rules.hides_expired_tombstones and deleted and version < watermarks[bucket_of(key)])
         }
 
     def push(self, session: Session, number: str) -> None:
         source, name, key = session.pushes[int(number)]
-        if any(self.replicas[replica].session != session.number for replica in (source, name)):
+        if any(session.number not in self.replicas[replica].leases for replica in (source, name)):
             self.session = None
             return
-        rows = self.replicas[source].rows if self.rules.streams_current_rows else self.replicas[source].snapshot
-        row = self.drop_expired_tombstones(rows, session.purge_watermarks).get(key)
+        row = self.read_rows(session, self.replicas[source].rows, session.shared.purge_watermarks).get(key)
         if row is None:
             return
         self.replicas[name].put(key, row)
@@ -491,10 +558,10 @@ class Model:
     def finish(self, session: Session) -> None:
         self.session = None
         if not session.is_equal:
-            if any(self.replicas[name].session != session.number for name in session.participants):
+            if any(session.number not in self.replicas[name].leases for name in session.participants):
                 return
             for name in session.participants:
-                self.replicas[name].session, self.replicas[name].snapshot = 0, {}
+                del self.replicas[name].leases[session.number]
         if session.as_of:
             self.counts["complete"] += 1
             self.confirm(session.coordinator, session)
@@ -503,12 +570,16 @@ class Model:
 
     def confirm(self, name: str, session: Session) -> None:
         replica = self.replicas[name]
-        confirmation = Confirmation(FULL, session.purge_version, session.purge_watermarks)
-        if not replica.ledger.confirm(session.number, [confirmation]):
-            return
-        repaired = replica.ledger.repaired.by_bucket([FULL])
-        replica.watermarks = replica.watermarks.with_confirmed_repair(repaired, session.purge_watermarks)
-        self.permit_purge(replica, replica.ledger.purgeable.by_bucket([FULL]))
+        before, purged = replica.watermarks, session.shared.purge_watermarks
+        if not self.rules.stale_replica_ignores_confirmation:
+            before = before.with_pardon(session.shared, session.buckets)
+        confirmation = Confirmation(self.get_confirmed_range(session), session.purge_version, purged)
+        has_tombstones = any(deleted for _, deleted in replica.rows.values())
+        after = replica.ledger.confirm(before, session.number, confirmation, purge=has_tombstones)
+        replica.pending_purge = after.purge_watermarks
+        if not self.rules.records_before_purge:
+            after = replace(after, purge_watermarks=before.purge_watermarks)
+        replica.watermarks = after
 
     def follow_up(self, number: int) -> None:
         """Send the confirmation of a finished repair to one more replica. It is lost if that replica is down."""
@@ -520,22 +591,18 @@ class Model:
         if self.replicas[name].alive:
             self.confirm(name, session)
 
-    def permit_purge(self, replica: Replica, purge_limit: Versions) -> None:
-        watermarks = replica.watermarks.with_purge(purge_limit)
-        replica.pending_purge = watermarks.purge_watermarks
-        if self.rules.records_before_purge:
-            replica.watermarks = watermarks
-
     def purge_one(self, name: str) -> None:
         """Purge one tombstone. If `records_before_purge` is off, record the watermark once no tombstones are left."""
         replica = self.replicas[name]
+        if self.rules.purge_waits_for_sessions:
+            replica.leases = {}  # They have expired by the time that the purge runs.
         for key, (version, deleted) in replica.rows.items():
             if deleted and version < replica.pending_purge[bucket_of(key)]:
                 del replica.rows[key]
                 self.counts["purged"] += 1
                 return
         if not self.rules.records_before_purge:
-            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge)
+            replica.watermarks = replica.watermarks.with_purge(replica.pending_purge, EVERY_BUCKET)
         replica.pending_purge = tombstones.zero_versions()
 
     # --- Invariant checks ---
@@ -553,14 +620,20 @@ class Model:
     def heal(self) -> None:
         """Deliver all writes, restart all nodes, wipe stale replicas, repair and purge, and check the final rows."""
         for name, replica in self.replicas.items():
-            replica.alive = True
-            self.members.add(name)
+            if not replica.alive:
+                self.start(name)
+            if name not in self.members:
+                self.join(name)
         self._abort_sessions()
         for write in self.delayed_writes:
             self.receive_write(*write)
         self.check()
-        highest = tombstones.merge_versions(*(one.watermarks.purge_watermarks for one in self.replicas.values()))
-        stale_replicas = [name for name, replica in self.replicas.items() if self.check_stale(replica, highest)]
+        shared = tombstones.combine([replica.watermarks for replica in self.replicas.values()], EVERY_BUCKET)
+        stale_replicas = [
+            name for name, one in self.replicas.items() if one.watermarks.find_stale_buckets(shared, EVERY_BUCKET).any()
+        ]
+        if healthy_replicas := [name for name in stale_replicas if not self.replicas[name].was_away]:
+            raise HealthyReplicaRejectedError(*healthy_replicas)
         assert len(stale_replicas) < len(self.replicas), "no replica is left to refill the stale ones"
         if not self.rules.rejects_stale_replicas:
             stale_replicas = []

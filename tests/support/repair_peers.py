@@ -157,6 +157,7 @@ class PeerNetwork:
             throttle=throttle or record_size,
             clock=lambda: self.now,
         )
+        service.watermarks["kv"].initialize(0)  # The tests start from watermarks of 0.
         node = Node(endpoint, store, replica, ring, service, throttled_sizes)
         self.nodes.append(node)
         for member in self.nodes:

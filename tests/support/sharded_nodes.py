@@ -142,7 +142,7 @@ def back_up(store: MemoryRowStore) -> MemoryRowStore:
     """Return a copy of ``store``, including its metadata."""
     backup = MemoryRowStore()
     backup.apply(store.scan())
-    for name in ("host_id", "roster", "closed", "fence", "repaired", "purged"):
+    for name in ("host_id", "roster", "closed", "fence", "repaired", "purged", "confirmed"):
         if (value := store.read_metadata(name)) is not None:
             backup.write_metadata(name, value)
     backup._commit_count = store.commit_count

@@ -50,7 +50,8 @@ def compute_ring(tokens: dict[str, list[int]], factor: int = 3) -> list[Replicat
         while len(replicas) < min(factor, len(tokens)):
             replicas.add(points[index % len(points)][1])
             index += 1  # noqa: PLW2901 - walks the ring from this point
-        parts.append(ReplicatedRange(TokenRange(first, last), tuple(sorted(replicas)), primary))
+        if first <= last:
+            parts.append(ReplicatedRange(TokenRange(first, last), tuple(sorted(replicas)), primary))
         first = last + 1
     return parts
 
@@ -83,7 +84,7 @@ class TokenRing:
     `owners` is where the rows belong. `parts` is what the memberships report, which includes previous replicas.
     """
 
-    def __init__(self, tokens_per_node: int, *, keeps_previous_replicas: bool) -> None:
+    def __init__(self, tokens_per_node: int, *, keeps_previous_replicas: bool, cuts_buckets: bool) -> None:
         self.network, self.clock = MemoryNetwork(), Clock()
         self.tokens: dict[str, list[int]] = {}
         self.stores: dict[str, MemoryRowStore] = {}
@@ -93,6 +94,8 @@ class TokenRing:
         self.parts: list[ReplicatedRange] = []
         self.written: dict[bytes, Row] = {}
         self._tokens_per_node = tokens_per_node
+        self._low_bits = 0 if cuts_buckets else 2**56 - 1
+        """The bits that move each token to the end of its bucket."""
         self._keeps_previous_replicas = keeps_previous_replicas
 
     # --- topology ---
@@ -100,7 +103,9 @@ class TokenRing:
     async def add(self, count: int = 1) -> None:
         endpoints = [f"n{len(self.stores) + number}:1" for number in range(count)]
         for endpoint in endpoints:
-            self.tokens[endpoint] = [token_of(f"{endpoint}/{n}".encode()) for n in range(self._tokens_per_node)]
+            self.tokens[endpoint] = [
+                token_of(f"{endpoint}/{n}".encode()) | self._low_bits for n in range(self._tokens_per_node)
+            ]
             self.stores[endpoint] = MemoryRowStore()
             self.views[endpoint] = View(endpoint, lambda peer: peer in self.services)
         self._move_ranges()
@@ -228,10 +233,10 @@ class TokenRing:
 
 @asynccontextmanager
 async def token_ring(
-    node_count: int, tokens_per_node: int, *, keeps_previous_replicas: bool = True
+    node_count: int, tokens_per_node: int, *, keeps_previous_replicas: bool = True, cuts_buckets: bool = False
 ) -> AsyncIterator[TokenRing]:
     """Run a ring with three replicas of each range on the in-memory network."""
-    ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas)
+    ring = TokenRing(tokens_per_node, keeps_previous_replicas=keeps_previous_replicas, cuts_buckets=cuts_buckets)
     try:
         with patch.object(limits, "IN_FLIGHT_SECONDS", 0.0):
             await ring.add(node_count)

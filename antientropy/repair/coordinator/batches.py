@@ -1,17 +1,14 @@
 """Starts and finishes a repair for all of its ranges at once, with one request per peer for each.
 
 Equal ranges need nothing else, so a repair of equal replicas takes two round trips however many ranges it has. The
-requests implement steps 1, 5 and 6 of :mod:`antientropy.core.tombstones`.
+requests implement steps 1, 3 and 4 of :mod:`antientropy.core.tombstones`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import Final
-
-import numpy as np
 
 from antientropy.core import tombstones
 from antientropy.core.hashing import HASH_VERSION
@@ -25,6 +22,7 @@ from antientropy.repair.membership import SelectedRange
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient
+from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 
 _RING_CHANGE_ADVICE: Final = "the ring has changed; run the repair again when the ring is stable"
@@ -41,27 +39,15 @@ class ValidatedRange:
     selection: SelectedRange
     includes_all_replicas: bool
     """True if every replica was asked to join the repair, so that the range can be confirmed if none of them fails."""
-    repaired_versions: list[int] = field(default_factory=list)
-    """The lowest repaired watermark in the range of this node, and of each peer that participates."""
+    purge_version: int = 0
+    """The version up to which this node and every peer that participates have been confirmed."""
     purge_watermarks: tombstones.Versions = field(default_factory=tombstones.zero_versions)
     """The highest purge watermarks of all replicas, with 0 outside the range. Shape (256,)."""
     is_equal: bool = True
     peers: list[str] = field(default_factory=list)
     """The peers that participate."""
-    unrepaired_peers: set[str] = field(default_factory=set)
-    """The participating peers that have never been repaired in some part of the range."""
     objections: dict[str, str] = field(default_factory=dict)
     """The reason of each peer that does not participate in this range."""
-
-    @property
-    def purge_version(self) -> int:
-        """The repaired watermark that every replica has recorded."""
-        return min(self.repaired_versions)
-
-    @property
-    def majority_version(self) -> int:
-        """The repaired watermark that a majority of the replicas has recorded."""
-        return median_low(self.repaired_versions)
 
 
 class BatchClient:
@@ -78,6 +64,8 @@ class BatchClient:
         self._progress = progress
         self._as_of = as_of
         self._repair = new_session_id(context.clock(), context.random)
+        self.peer_watermarks: Final[dict[str, tombstones.Watermarks]] = {}
+        """The watermarks that each peer reported in its validation."""
 
     async def validate(self, excluded_peers: Collection[str]) -> tuple[list[ValidatedRange], dict[str, str]]:
         """Raise the write fences and compare the roots of all ranges with all peers except ``excluded_peers``.
@@ -100,9 +88,9 @@ class BatchClient:
         epoch, roots = await context.run_in_thread(context.replica.roots, ranges, purge_watermarks)
         entries: dict[ValidatedRange, pb.ValidateRequest.Range] = {}
         for result, token_range, root in zip(results, ranges, roots, strict=True):
+            result.purge_version = watermarks.get_confirmed_version(token_range)
             buckets = tombstones.overlapping_buckets(token_range)
-            result.repaired_versions.append(int(watermarks.repaired[buckets].min()))
-            result.purge_watermarks = np.where(buckets, purge_watermarks, np.uint64(0))
+            result.purge_watermarks = tombstones.versions_in_buckets(purge_watermarks, buckets)
             result.is_equal = not context.leases.is_leased(context.keyspace, token_range)
             entries[result] = _encode_entry(result, root)
         failures: dict[str, str] = {}
@@ -119,7 +107,7 @@ class BatchClient:
             if self._as_of and any(result.includes_all_replicas for result in shared):
                 request.repair, request.repaired_version = self._repair, codec.encode_version(self._as_of)
             try:
-                _record_response(client.endpoint, shared, await client.validate(request), watermarks.repaired)
+                self._record_response(client.endpoint, shared, await client.validate(request))
             except PeerError as error:
                 failures[client.endpoint] = error.detail
             except PeerMessageError as error:
@@ -128,7 +116,42 @@ class BatchClient:
         clients = self._connect(context.participants - {context.local_endpoint, *excluded_peers})
         await run_concurrently(map(validate_with, clients))
         self._count_round_trips(clients)
+        for result in results:
+            self._combine_watermarks(result, watermarks)
         return results, failures
+
+    def _record_response(self, endpoint: str, results: Sequence[ValidatedRange], response: pb.ValidateResponse) -> None:
+        """Validate the response of one peer in full, and merge it into ``results``.
+
+        Raises:
+            PeerMessageError: The response is malformed.
+        """
+        if len(response.ranges) != len(results):
+            raise PeerMessageError(f"expected a result for each of {len(results)} ranges, got {len(response.ranges)}")
+        if any(entry.outcome not in pb.ValidateResponse.Outcome.values() for entry in response.ranges):
+            raise PeerMessageError("the outcome of a range is unknown")
+        versions = [codec.decode_version(entry.confirmed_version) for entry in response.ranges]
+        span = TokenRange(results[0].selection.token_range.first, results[-1].selection.token_range.last)
+        watermarks = codec.decode_watermarks(response.watermarks, span)
+        check_not_in_future(int(watermarks.purge_watermarks.max()), self._context.config, self._context.clock())
+        self.peer_watermarks[endpoint] = watermarks
+        for result, entry, confirmed_version in zip(results, response.ranges, versions, strict=True):
+            if entry.outcome in _OBJECTIONS:
+                result.objections[endpoint] = _OBJECTIONS[entry.outcome]
+                continue
+            result.peers.append(endpoint)
+            result.purge_version = min(result.purge_version, confirmed_version)
+            if entry.outcome != pb.ValidateResponse.OUTCOME_EQUAL:
+                result.is_equal = False
+
+    def _combine_watermarks(self, result: ValidatedRange, own: tombstones.Watermarks) -> None:
+        replicas = [own, *(self.peer_watermarks[endpoint] for endpoint in result.peers)]
+        buckets = tombstones.overlapping_buckets(result.selection.token_range)
+        shared = tombstones.combine(replicas, buckets)
+        result.purge_watermarks = shared.purge_watermarks
+        # A stale replica needs a session even if its rows are equal, because that is where it learns that it is stale.
+        if any(replica.find_stale_buckets(shared, buckets).any() for replica in replicas):
+            result.is_equal = False
 
     def _includes_all_replicas(self, selection: SelectedRange, excluded_peers: Collection[str]) -> bool:
         return tombstones.counts_as_repaired(
@@ -152,8 +175,7 @@ class BatchClient:
             tombstones.Confirmation(result.selection.token_range, result.purge_version, result.purge_watermarks)
             for result in results
         ]
-        local_ranges = [local_range.token_range for local_range in context.membership.ranges(context.keyspace)]
-        await context.run_in_thread(context.watermarks.confirm, self._repair, confirmations, local_ranges)
+        await context.run_in_thread(context.watermarks.confirm, self._repair, confirmations)
 
         async def confirm_with(client: PeerClient) -> None:
             request = pb.ConfirmRequest(keyspace=context.keyspace, repair=self._repair)
@@ -195,38 +217,3 @@ def _encode_entry(result: ValidatedRange, root: Root) -> pb.ValidateRequest.Rang
     )
     codec.write_range(entry, selection.token_range)
     return entry
-
-
-def _record_response(
-    endpoint: str, results: Sequence[ValidatedRange], response: pb.ValidateResponse, repaired: tombstones.Versions
-) -> None:
-    """Validate the response of one peer in full, and merge it into ``results``.
-
-    Raises:
-        PeerMessageError: The response is malformed.
-    """
-    if len(response.ranges) != len(results):
-        raise PeerMessageError(f"expected a result for each of {len(results)} ranges, got {len(response.ranges)}")
-    if any(entry.outcome not in pb.ValidateResponse.Outcome.values() for entry in response.ranges):
-        raise PeerMessageError("the outcome of a range is unknown")
-    replies = [
-        (
-            entry.outcome,
-            codec.decode_version(entry.repaired_version),
-            codec.decode_purge_watermarks(entry.purge_watermarks, result.selection.token_range),
-        )
-        for result, entry in zip(results, response.ranges, strict=True)
-    ]
-    for result, (outcome, repaired_version, purge_watermarks) in zip(results, replies, strict=True):
-        if outcome in _OBJECTIONS:
-            result.objections[endpoint] = _OBJECTIONS[outcome]
-            continue
-        result.peers.append(endpoint)
-        result.repaired_versions.append(repaired_version)
-        if not repaired_version:
-            result.unrepaired_peers.add(endpoint)
-        # A purge that this node has not been repaired for means that one side is stale or faulty. A session decides.
-        if outcome == pb.ValidateResponse.OUTCOME_EQUAL and bool((purge_watermarks <= repaired).all()):
-            result.purge_watermarks = tombstones.merge_versions(result.purge_watermarks, purge_watermarks)
-        else:
-            result.is_equal = False

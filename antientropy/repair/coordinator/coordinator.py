@@ -64,6 +64,8 @@ class RepairCoordinator:
         """The replicas that are excluded from the remaining ranges, with the reason for each."""
         self._faults: dict[str, list[TokenRange]] = {}
         """The ranges that may still be out of sync, by reason."""
+        self._stale_errors: dict[str, StaleReplicaError] = {}
+        """The error behind each fault that a stale replica has caused, by reason."""
         self._skipped_replicas: dict[str, str] = {}
         """The replicas that one of the faults has affected, with the first reason for each."""
         self._notes: list[str] = []
@@ -240,18 +242,14 @@ class RepairCoordinator:
         if not peers:
             return
         fraction_span = self._finished_count / len(context.ranges), (self._finished_count + 1) / len(context.ranges)
-        session = RepairSession(
-            context,
-            self.progress,
-            selection.token_range,
-            peers,
-            fraction_span=fraction_span,
-            majority_version=result.majority_version,
-            unrepaired_peers=frozenset(result.unrepaired_peers) if result.includes_all_replicas else None,
-        )
+        watermarks = {endpoint: self._batch_client.peer_watermarks[endpoint] for endpoint in peers}
+        session = RepairSession(context, self.progress, selection.token_range, watermarks, fraction_span=fraction_span)
         try:
             outcome = await session.run()
-        except (StaleReplicaError, StoreCorruptError) as error:
+        except StaleReplicaError as error:
+            self._stale_errors[str(error)] = error
+            self._record_fault(selection, str(error))
+        except StoreCorruptError as error:
             self._record_fault(selection, str(error))
         else:
             self._record_outcome(result, outcome)
@@ -263,6 +261,7 @@ class RepairCoordinator:
                 self._exclude_peer(endpoint, reason)
             else:
                 self._record_peer_fault(selection, endpoint, reason)
+        self._stale_errors |= {str(error): error for error in outcome.stale_peers.values()}
         self._participating_peers.update(outcome.peers)
         for reason in outcome.skipped_rows:
             self._record_fault(selection, reason)
@@ -334,7 +333,10 @@ class RepairCoordinator:
         """Return the last update with all faults and omissions, which its message only abbreviates."""
         options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
         faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
-        faults += [RepairFault(reason, tuple(sorted(ranges))) for reason, ranges in self._faults.items()]
+        faults += [
+            RepairFault(reason, tuple(sorted(ranges)), self._stale_errors.get(reason))
+            for reason, ranges in self._faults.items()
+        ]
         # With primary_only, the caller has asked for this node's part of the ranges only.
         requested_ranges = () if options.primary_only else options.token_ranges
         unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))

@@ -38,7 +38,7 @@ from antientropy.core.rows import RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError
+from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError, StaleReplicaError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.index_build import rebuild_index
@@ -50,7 +50,7 @@ from antientropy.repair.rpc.client import PeerClient
 from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKind
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
-from antientropy.replica.watermarks import check_not_stale, compute_repair_version
+from antientropy.replica.watermarks import check_not_in_future, find_stale_error
 from peerkit.tasks import run_to_completion
 
 #: The timeout for closing a session on a peer. After a timeout, the peer closes the session when its lease expires.
@@ -60,6 +60,7 @@ _NOT_READY_POLL_SECONDS: Final = 0.2
 #: The share of a range's progress that is assigned to streaming. The rest is assigned to the final comparison.
 _STREAMING_PROGRESS_FRACTION: Final = 0.95
 _SALT_BITS: Final = 32
+_TEMPORARY_REJECTIONS: Final = (RejectionKind.BUSY, RejectionKind.NOT_READY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,8 @@ class SessionResult:
     failures: Mapping[str, str]
     unresponsive_peers: frozenset[str]
     """The failed peers that could not be reached or stalled. Any other failure may concern only this range."""
+    stale_peers: Mapping[str, StaleReplicaError]
+    """The failed peers that are stale."""
     differences: int
     """The number of differing rows that were found."""
     purge_watermarks: NDArray[np.uint64] | None
@@ -96,10 +99,8 @@ class RepairSession:
         context: The parameters and dependencies of the repair.
         progress: The progress of the repair, which this session updates.
         token_range: The range to repair.
-        peers: The endpoints of the participating peers.
+        peers: The watermarks that each participating peer has reported, by endpoint.
         fraction_span: The overall progress of the repair at the start and at the end of this session.
-        majority_version: The repaired watermark that a majority of the replicas has reported.
-        unrepaired_peers: The peers that have never been repaired in some part of the range, or None if unknown.
     """
 
     def __init__(
@@ -107,19 +108,15 @@ class RepairSession:
         context: RepairContext,
         progress: RepairProgress,
         token_range: TokenRange,
-        peers: Iterable[str],
+        peers: Mapping[str, tombstones.Watermarks],
         *,
         fraction_span: tuple[float, float],
-        majority_version: int = 0,
-        unrepaired_peers: frozenset[str] | None = None,
     ) -> None:
         config = context.config
         self._context = context
         self._progress = progress
         self._range = token_range
         self._fraction_span = fraction_span
-        self._majority_version = majority_version
-        self._unrepaired_peers = unrepaired_peers
         self._session_id = new_session_id(context.clock(), context.random)
         self._clients = {
             endpoint: context.create_client(endpoint, token_range, self._session_id, progress) for endpoint in peers
@@ -131,7 +128,11 @@ class RepairSession:
             config.version_at,
             progress.broken_links,
         )
-        self._purge_watermarks: NDArray[np.uint64] | None = None
+        self._buckets = tombstones.overlapping_buckets(token_range)
+        self._peer_watermarks = dict(peers)
+        self._shared_watermarks = tombstones.Watermarks()
+        """The combined watermarks of all replicas, as of the last comparison."""
+        self._stale_peers: dict[str, StaleReplicaError] = {}
         self._stalled_peers: set[str] = set()
         self._skip_report = SkipReport(context.local_endpoint, self._state_machine)
         self._root = EMPTY_ROOT
@@ -222,6 +223,7 @@ class RepairSession:
                 for endpoint in state_machine.failures
                 if self._clients[endpoint].is_unresponsive or endpoint in self._stalled_peers
             ),
+            stale_peers=self._stale_peers,
             differences=state_machine.rows_differing,
             skipped_rows=self._skip_report.describe(),
             purge_watermarks=self._purge_watermarks,
@@ -232,9 +234,7 @@ class RepairSession:
     async def _compare(self, peers: tuple[str, ...]) -> None:
         context = self._context
         self._progress.set_state(RepairState.COMPARING)
-        if self._purge_watermarks is None and not context.options.force:
-            stored = (await context.run_in_thread(context.watermarks.read)).purge_watermarks
-            self._purge_watermarks = np.where(tombstones.overlapping_buckets(self._range), stored, np.uint64(0))
+        self._shared_watermarks = await context.run_in_thread(self._admit_peers)
         # A peer whose root is equal is assumed to have the rows of the snapshot, so the root must come from it.
         open_snapshot = partial(context.replica.snapshot, self._range, self._purge_watermarks)
         self._snapshot = await open_in_thread(context.executor, open_snapshot)
@@ -253,7 +253,7 @@ class RepairSession:
             self._progress.report(f"Rebuilding the index for hash epoch {epoch} to match a peer")
             await self._close_snapshot()
             await rebuild_index(context.replica, epoch, self._progress)
-        elif not (await self._wait_for_unready_peers() or await self._adopt_peer_watermarks()):
+        elif not (await self._wait_for_unready_peers() or await self._review_watermarks()):
             for endpoint, result in self._compare_results.items():
                 self._state_machine.record_comparison(endpoint, equal=result.equal)
                 if result.equal:
@@ -261,17 +261,38 @@ class RepairSession:
                         f"Endpoints {context.local_endpoint} and {endpoint} are consistent for {context.keyspace}"
                     )
 
-    async def _compare_with_peer(self, client: PeerClient) -> None:
+    @property
+    def _purge_watermarks(self) -> NDArray[np.uint64] | None:
+        """The versions below which tombstones are left out, or None for a forced repair, which includes all."""
+        return None if self._context.options.force else self._shared_watermarks.purge_watermarks
+
+    async def _send_compare(self, client: PeerClient, epoch: int, open_session: OpenSession) -> CompareResult:
+        """Compare the roots with one peer, and record the watermarks that it reports."""
+        context = self._context
         result = await client.compare(
             self._root,
-            self._purge_watermarks,
-            epoch=self._epoch,
-            open_session=OpenSession.IF_UNEQUAL,
-            forced=self._context.options.force,
+            self._shared_watermarks,
+            epoch=epoch,
+            open_session=open_session,
+            forced=context.options.force,
+            preview=context.options.mode is RepairMode.PREVIEW,
         )
-        rejection = result.rejection
         _check_not_leased(client.endpoint, result)
-        if rejection is not None and rejection.kind not in (RejectionKind.BUSY, RejectionKind.NOT_READY):
+        if result.watermarks is not None:
+            try:
+                check_not_in_future(int(result.watermarks.purge_watermarks.max()), context.config, context.clock())
+            except PeerMessageError as error:
+                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
+            self._peer_watermarks[client.endpoint] = result.watermarks
+        return result
+
+    async def _compare_with_peer(self, client: PeerClient) -> None:
+        result = await self._send_compare(client, self._epoch, OpenSession.IF_UNEQUAL)
+        if self._reject_if_stale(client.endpoint):
+            return
+        rejection = result.rejection
+        # A peer that sends its watermarks with a rejection is compared again once they have been taken into account.
+        if rejection is not None and rejection.kind not in _TEMPORARY_REJECTIONS and result.watermarks is None:
             raise PeerError(client.endpoint, f"cannot participate: {rejection.detail}")
         self._compare_results[client.endpoint] = result
 
@@ -300,70 +321,50 @@ class RepairSession:
         return True
 
     def _get_not_ready_reason(self, endpoint: str, result: CompareResult) -> str:
-        if result.rejection is not None:
+        if result.rejection is not None and result.watermarks is None:
             return result.rejection.detail
         is_epoch_behind = result.epoch != self._epoch
         return f"{endpoint} has not finished rebuilding its index" if is_epoch_behind else ""
 
-    async def _adopt_peer_watermarks(self) -> bool:
-        """Adopt the highest purge watermarks that the peers reported.
+    # --- stale replicas ---
 
-        Tombstones are purged only after all replicas have been repaired. If a minority of peers reports a watermark
-        above the local repaired watermark, those peers are marked as failed. Adopting their watermarks would cause the
-        majority to be rejected as stale. A peer that has never been repaired is no evidence against a purge, so it does
-        not count. Neither does this node, if it has never been repaired and has no rows at stake.
+    def _admit_peers(self) -> tombstones.Watermarks:
+        """Apply the rule for stale replicas to this one, and return the combined watermarks. This method blocks."""
+        context = self._context
+        return context.watermarks.admit_session(
+            {endpoint: self._peer_watermarks[endpoint] for endpoint in self._state_machine.active_peers},
+            self._range,
+            local=context.local_endpoint,
+            force=context.options.force,
+            preview=context.options.mode is RepairMode.PREVIEW,
+        )
 
-        Returns:
-            True if any watermark rose, in which case the range must be validated again.
-        """
-        local_watermarks, results = self._purge_watermarks, self._compare_results.items()
-        if local_watermarks is None:
+    def _reject_if_stale(self, endpoint: str) -> bool:
+        """Exclude a peer, and return True, if the watermarks that it has just been sent make it stale."""
+        watermarks, context = self._peer_watermarks[endpoint], self._context
+        if context.options.force or not watermarks.find_stale_buckets(self._shared_watermarks, self._buckets).any():
             return False
-        higher_watermarks = {
-            endpoint: result.purge_watermarks
-            for endpoint, result in results
-            if bool((result.purge_watermarks > local_watermarks).any())
-        }
-        if not higher_watermarks:
-            return False
-        # This node may be the one that is behind. Replicas without tombstones record no purge, but did get repaired.
-        local_repaired = (await self._context.run_in_thread(self._context.watermarks.read)).repaired
-        repaired_watermarks = np.maximum(local_repaired, np.uint64(self._majority_version))
-        suspect_peers = [
-            endpoint
-            for endpoint, purge_watermarks in higher_watermarks.items()
-            if bool((purge_watermarks > repaired_watermarks).any())
+        # If no peer has the purge on record, it is this node's own.
+        error = find_stale_error(endpoint, watermarks, self._peer_watermarks, self._buckets)
+        self._stale_peers[endpoint] = error or StaleReplicaError(endpoint, context.local_endpoint)
+        self._state_machine.mark_failed(endpoint, self._stale_peers[endpoint].detail)
+        return True
+
+    async def _review_watermarks(self) -> bool:
+        """Restart the comparison, and return True, if it was made with watermarks that have since proved outdated."""
+        outdated_peers = [
+            endpoint for endpoint, result in self._compare_results.items() if result.watermarks is not None
         ]
-        other_peers = set(self._state_machine.active_peers).difference(suspect_peers)
-        claimed = tombstones.merge_versions(*(higher_watermarks[endpoint] for endpoint in suspect_peers))
-        # No repair can have permitted a purge in the future, and adopting one would block current writes.
-        is_plausible = int(claimed.max()) <= compute_repair_version(self._context.config, self._progress.started_at)
-        if is_plausible:
-            other_peers -= self._unrepaired_peers or frozenset()
-        is_outvoted = 0 < len(suspect_peers) <= len(other_peers)
-        if (
-            is_outvoted
-            and is_plausible
-            and self._unrepaired_peers is not None
-            and len(suspect_peers) == len(other_peers)
-        ):
-            is_outvoted = not await self._context.run_in_thread(self._can_abstain, local_repaired, claimed)
-        if is_outvoted:
-            for endpoint in suspect_peers:
-                del higher_watermarks[endpoint]
-                self._state_machine.mark_failed(
-                    endpoint, "reports purging tombstones that other replicas have not repaired yet"
-                )
-        for endpoint in higher_watermarks:
-            self._state_machine.retry_peer(endpoint, "keeps raising its purge watermark")
-        self._purge_watermarks = tombstones.merge_versions(local_watermarks, *higher_watermarks.values())
-        return bool(higher_watermarks)
-
-    def _can_abstain(self, repaired: tombstones.Versions, claimed: tombstones.Versions) -> bool:
-        """Return True if this replica has no history and would not become stale through the ``claimed`` purge."""
-        if repaired[tombstones.overlapping_buckets(self._range)].all():
-            return False
-        return not self._context.watermarks.find_stale_buckets(self._range, claimed, is_trial=True).any()
+        for endpoint in outdated_peers:
+            self._state_machine.retry_peer(endpoint, "keeps changing its watermarks")
+        if self._purge_watermarks is None:
+            return bool(outdated_peers)
+        # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
+        own = await self._context.run_in_thread(self._context.watermarks.read)
+        has_purged = bool((own.purge_watermarks > self._purge_watermarks)[self._buckets].any())
+        if has_purged:
+            self._state_machine.restart()
+        return has_purged or bool(outdated_peers)
 
     # --- finding differences ---
 
@@ -371,15 +372,6 @@ class RepairSession:
         context, snapshot = self._context, self._snapshot
         if snapshot is None:
             raise RuntimeError("the roots must be compared before the search for differences")
-        if self._purge_watermarks is not None:
-            await context.run_in_thread(
-                check_not_stale,
-                context.watermarks,
-                self._range,
-                self._purge_watermarks,
-                context.local_endpoint,
-                context.config,
-            )
 
         async def locate(client: PeerClient) -> None:
             try:
@@ -495,14 +487,9 @@ class RepairSession:
 
     async def _open_session(self, client: PeerClient) -> None:
         """Open a session on a peer that has none because it is in sync with this node, so that it can receive rows."""
-        result = await client.compare(
-            self._root,
-            self._purge_watermarks,
-            epoch=self._context.replica.epoch,
-            open_session=OpenSession.ALWAYS,
-            forced=self._context.options.force,
-        )
-        _check_not_leased(client.endpoint, result)
+        result = await self._send_compare(client, self._context.replica.epoch, OpenSession.ALWAYS)
+        if result.watermarks is not None:
+            raise SessionLostError(client.endpoint, "keeps changing its watermarks")
         if result.rejection is not None:
             raise PeerError(client.endpoint, f"cannot participate: {result.rejection.detail}")
 

@@ -1,6 +1,6 @@
 """Handles Validate and Confirm requests, which start and finish a repair for many ranges at once.
 
-They implement steps 1, 5 and 6 of :mod:`antientropy.core.tombstones`. Neither opens a session.
+They implement steps 1, 3 and 4 of :mod:`antientropy.core.tombstones`. Neither opens a session.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import grpc
-import numpy as np
 
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
@@ -18,6 +17,7 @@ from antientropy.repair.participant.sessions import SessionRegistry
 from antientropy.repair.participant.validation import wait_briefly_for_index
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError
+from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 
 _Response = pb.ValidateResponse
@@ -32,8 +32,9 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     remote_watermarks = tombstones.merge_versions(
         *(codec.decode_purge_watermarks(entry.purge_watermarks, part) for part, entry in entries.items())
     )
-    registry.check_not_in_future(max(as_of, int(remote_watermarks.max())))
+    check_not_in_future(max(as_of, int(remote_watermarks.max())), registry.config, registry.clock())
 
+    await registry.initialize_watermarks(keyspace)
     local_ranges = registry.membership.ranges(keyspace)
     objections = {
         part: objection
@@ -51,18 +52,18 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     local_roots = await _compute_roots(registry, keyspace, agreed_ranges, purge_watermarks, request.hash_scheme)
 
     response = _Response()
+    if ranges and watermarks.repaired.any():
+        response.watermarks.CopyFrom(codec.encode_watermarks(watermarks, TokenRange(ranges[0].first, ranges[-1].last)))
     for part, entry in entries.items():
         if part in objections:
             response.ranges.add(outcome=objections[part])
             continue
         # An open session may still deliver an old row, so a range that has one cannot be confirmed without a lease.
         is_equal = local_roots.get(part) == remote_roots[part] and not registry.is_leased(keyspace, part)
-        encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, part)
-        repaired_version = int(np.min(watermarks.repaired[tombstones.overlapping_buckets(part)]))
+        confirmed_version = watermarks.get_confirmed_version(part) if entry.replicas_hash else 0
         response.ranges.add(
             outcome=_Response.OUTCOME_EQUAL if is_equal else _Response.OUTCOME_UNEQUAL,
-            repaired_version=codec.encode_version(repaired_version if entry.replicas_hash else 0),
-            purge_watermarks=b"" if encoded_watermarks == entry.purge_watermarks else encoded_watermarks,
+            confirmed_version=codec.encode_version(confirmed_version),
         )
     return response
 
@@ -108,8 +109,7 @@ async def confirm(registry: SessionRegistry, request: pb.ConfirmRequest) -> pb.C
         )
         for part, entry in zip(codec.read_ranges(request.ranges), request.ranges, strict=True)
     ]
-    local_ranges = [local_range.token_range for local_range in registry.membership.ranges(keyspace)]
-    await registry.run_in_thread(registry.watermarks[keyspace].confirm, request.repair, confirmations, local_ranges)
+    await registry.run_in_thread(registry.watermarks[keyspace].confirm, request.repair, confirmations)
     return pb.ConfirmResponse()
 
 

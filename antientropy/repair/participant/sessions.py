@@ -23,13 +23,12 @@ from numpy.typing import NDArray
 
 from antientropy.config import RepairConfig
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range, node_span
-from antientropy.errors import PeerMessageError
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.repair.membership import Membership, find_overlapping, is_covered
 from antientropy.repair.rpc.client import ThrottleFunction
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
-from antientropy.replica.watermarks import WatermarkStore
+from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
@@ -262,18 +261,10 @@ class SessionRegistry:
         """Return whether a bulk copy or a session of any coordinator is working on a part of ``token_range``."""
         return self.leases.is_leased(keyspace, token_range, _now())
 
-    def check_not_in_future(self, version: int) -> None:
-        """Check a watermark from a peer, because a write fence in the future would block new writes.
-
-        Raises:
-            PeerMessageError: The version is ahead of the local clock, or versions are not timestamps on this node.
-        """
-        if not version:
-            return
-        if self.config.version_at is None:
-            raise PeerMessageError("cannot record watermarks because version_at is not set; set it on every node")
-        if version > self.config.version_at(self.clock()):
-            raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
+    async def initialize_watermarks(self, keyspace: str) -> None:
+        """Initialize the watermarks, because a new store would look stale to a peer that calls before the start."""
+        if not self.watermarks[keyspace].is_initialized:
+            await self.run_in_thread(initialize_watermarks, self.watermarks[keyspace], self.config, self.clock())
 
     # --- sessions ---
 

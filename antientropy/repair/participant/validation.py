@@ -19,6 +19,7 @@ from antientropy import limits
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerMessageError, StaleReplicaError
 from antientropy.limits import OPEN_SESSIONS_MAX
 from antientropy.repair.participant.sessions import (
@@ -31,7 +32,7 @@ from antientropy.repair.participant.sessions import (
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
-from antientropy.replica.watermarks import check_not_stale
+from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
@@ -108,9 +109,9 @@ class Validator:
             if request.open != pb.CompareRequest.OPEN_NONE:
                 raise PeerMessageError("cannot open a session without a session ID")
             keyspace, token_range = self._resolve_range(request)
-            purge_watermarks = await self._registry.run_in_thread(
-                self._merge_purge_watermarks, keyspace, token_range, request
-            )
+            shared = codec.decode_watermarks(request.watermarks, token_range)
+            own = await self._registry.run_in_thread(self._registry.watermarks[keyspace].read)
+            purge_watermarks = _get_expiry_versions(request, token_range, shared, own)
             replica = self._registry.replicas[keyspace]
             return await self._compare_roots(replica, token_range, request, purge_watermarks, request.hash_scheme)
         open_session = self._registry.find(request.session)
@@ -190,70 +191,62 @@ class Validator:
         """Compare the roots, and open a new snapshot for the session if they differ."""
         registry, keyspace, token_range = self._registry, session.keyspace, session.token_range
         self._check_ring(keyspace, token_range, session.owner)
-        remote_root = self._validate_request(session, request)
+        remote_root, shared = self._validate_request(session, request)
         await registry.close_snapshot(session)
         session.hash_scheme = request.hash_scheme or session.hash_scheme
-        purge_watermarks = await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request)
-        session.purge_watermarks = purge_watermarks
+        await registry.initialize_watermarks(keyspace)
+        own, may_exchange = await registry.run_in_thread(self._admit, session, request, shared)
+        if not may_exchange:
+            return pb.CompareResponse(
+                rejection=pb.Rejection(
+                    kind=pb.Rejection.KIND_STALE_REPLICA, detail="a replica of the session is stale"
+                ),
+                watermarks=codec.encode_watermarks(own, token_range),
+            )
+        purge_watermarks = session.purge_watermarks = _get_expiry_versions(request, token_range, shared, own)
         replica = registry.replicas[keyspace]
         response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
-        if not _should_keep_open(request, response):
-            return response
-        if response.equal:
-            # The session stays open to receive rows, which a new store must be able to tell from those that it had.
-            await self._check_not_stale(session, request, purge_watermarks)
+        # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
+        if not (request.forced or own.is_within(shared, tombstones.overlapping_buckets(token_range))):
+            response.watermarks.CopyFrom(codec.encode_watermarks(own, token_range))
+        if response.equal or not _should_keep_open(request, response):
             return response
         snapshot = await self._open_snapshot(session, replica, purge_watermarks)
         # The watermarks must cover every tombstone that was purged before the snapshot opened, so read them again.
-        has_purged_tombstones = not np.array_equal(
-            await registry.run_in_thread(self._merge_purge_watermarks, keyspace, token_range, request), purge_watermarks
-        )
+        own = await registry.run_in_thread(registry.watermarks[keyspace].read)
         if (
-            has_purged_tombstones
+            not np.array_equal(_get_expiry_versions(request, token_range, shared, own), purge_watermarks)
             or snapshot.root == remote_root
             or snapshot.epoch != codec.decode_hash_scheme(session.hash_scheme)[1]
         ):
             # The replica has changed since the roots were compared, so start over.
             return await self._compare_in_session(session, request)
-        await self._check_not_stale(session, request, purge_watermarks)
         response.row_count_delta = snapshot.root.count - request.row_count
         return response
 
-    async def _check_not_stale(
-        self, session: ParticipantSession, request: pb.CompareRequest, purge_watermarks: NDArray[np.uint64]
-    ) -> None:
-        if request.forced:
-            return
-        registry = self._registry
+    def _admit(
+        self, session: ParticipantSession, request: pb.CompareRequest, shared: Watermarks
+    ) -> tuple[Watermarks, bool]:
+        """Apply the rule for stale replicas. Return the local watermarks, and whether rows may be exchanged."""
+        watermark_store = self._registry.watermarks[session.keyspace]
         try:
-            await registry.run_in_thread(
-                check_not_stale,
-                registry.watermarks[session.keyspace],
+            combined = watermark_store.admit_session(
+                {session.owner: shared},
                 session.token_range,
-                purge_watermarks,
-                registry.membership.local_endpoint,
-                registry.config,
+                local=self._registry.membership.local_endpoint,
+                force=request.forced,
+                preview=request.preview,
             )
-        except StaleReplicaError as error:
-            raise _RequestRejected(pb.Rejection.KIND_STALE_REPLICA, str(error)) from None
+        except StaleReplicaError:
+            return watermark_store.read(), False
+        is_peer_stale = shared.find_stale_buckets(combined, tombstones.overlapping_buckets(session.token_range)).any()
+        return watermark_store.read(), request.forced or not is_peer_stale
 
-    def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> Root:
-        """Validate all fields of a request before any state changes, and return the coordinator's root."""
-        purge_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, session.token_range)
-        self._registry.check_not_in_future(int(purge_watermarks.max()))
-        return codec.decode_root(request.root_digest, request.row_count)
-
-    def _merge_purge_watermarks(
-        self, keyspace: str, token_range: TokenRange, request: pb.CompareRequest
-    ) -> NDArray[np.uint64]:
-        """Return the element-wise maximum of the local purge watermarks and the coordinator's."""
-        if request.forced:
-            return codec.NO_PURGE_WATERMARKS
-        remote_watermarks = codec.decode_purge_watermarks(request.purge_watermarks, token_range)
-        local_watermarks = self._registry.watermarks[keyspace].read().purge_watermarks
-        return tombstones.merge_versions(
-            remote_watermarks, np.where(tombstones.overlapping_buckets(token_range), local_watermarks, np.uint64(0))
-        )
+    def _validate_request(self, session: ParticipantSession, request: pb.CompareRequest) -> tuple[Root, Watermarks]:
+        """Validate all fields of a request before any state changes, and return its root and its watermarks."""
+        shared = codec.decode_watermarks(request.watermarks, session.token_range)
+        check_not_in_future(int(shared.purge_watermarks.max()), self._registry.config, self._registry.clock())
+        return codec.decode_root(request.root_digest, request.row_count), shared
 
     async def _compare_roots(
         self,
@@ -278,14 +271,9 @@ class Validator:
             # Report the old epoch even if a small index has already been rebuilt, because nothing was compared.
             return pb.CompareResponse(hash_scheme=codec.encode_hash_scheme(hashing.HASH_VERSION, local_epoch))
         are_roots_equal = local_root == remote_root
-        response = pb.CompareResponse(
+        return pb.CompareResponse(
             equal=are_roots_equal, row_count_delta=0 if are_roots_equal else local_root.count - remote_root.count
         )
-        # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
-        encoded_watermarks = codec.encode_purge_watermarks(purge_watermarks, token_range)
-        if encoded_watermarks != request.purge_watermarks:
-            response.purge_watermarks = encoded_watermarks
-        return response
 
     def _adopt_epoch(self, replica: Replica, epoch: int, local_epoch: int) -> None:
         """Start rebuilding the index if the peer's hash epoch is newer. The peer will retry its comparison."""
@@ -318,6 +306,15 @@ class Validator:
         return snapshot
 
 
+def _get_expiry_versions(
+    request: pb.CompareRequest, token_range: TokenRange, shared: Watermarks, own: Watermarks
+) -> NDArray[np.uint64]:
+    """Return the version of each bucket below which tombstones are left out of a comparison."""
+    if request.forced:
+        return codec.NO_PURGE_WATERMARKS
+    return tombstones.combine([shared, own], tombstones.overlapping_buckets(token_range)).purge_watermarks
+
+
 def _replay_response(request: pb.CompareRequest, session: ParticipantSession) -> pb.CompareResponse:
     """Return the cached response for a duplicate request, or raise an error for an outdated one."""
     if request.sequence < session.last_sequence or session.last_response is None:
@@ -327,6 +324,6 @@ def _replay_response(request: pb.CompareRequest, session: ParticipantSession) ->
 
 def _should_keep_open(request: pb.CompareRequest, response: pb.CompareResponse) -> bool:
     """Return whether the session stays open after this response."""
-    if response.hash_scheme or request.open == pb.CompareRequest.OPEN_NONE:
+    if response.hash_scheme or response.HasField("rejection") or request.open == pb.CompareRequest.OPEN_NONE:
         return False
     return request.open == pb.CompareRequest.OPEN_ALWAYS or not response.equal

@@ -28,6 +28,7 @@ from antientropy.core.merkle import Root
 from antientropy.core.rows import Row, RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
@@ -152,22 +153,24 @@ class PeerClient:
     async def compare(
         self,
         root: Root,
-        purge_watermarks: NDArray[np.uint64] | None = None,
+        watermarks: Watermarks | None = None,
         *,
         epoch: int = 0,
         open_session: OpenSession = OpenSession.IF_UNEQUAL,
         forced: bool = False,
+        preview: bool = False,
     ) -> CompareResult:
         """Compare the local root with the peer's in one round trip, and open, renew or close the session on the peer.
 
         This call also verifies a repair: if the session is open, the peer compares its current rows.
 
         Args:
-            root: The local root of the range, excluding tombstones older than ``purge_watermarks``.
-            purge_watermarks: The purge watermark of each bucket, with shape (256,). None means all zeros.
+            root: The local root of the range, excluding tombstones older than the purge watermarks.
+            watermarks: The combined watermarks of the session. None means all zeros.
             epoch: The hash epoch of ``root``.
             open_session: The condition under which the peer opens the session or keeps it open.
             forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
+            preview: Whether no rows will be streamed, so that the peer does not save the watermarks.
 
         Returns:
             The result of the comparison. A rejection is part of the result and is not raised as an error.
@@ -175,14 +178,15 @@ class PeerClient:
         Raises:
             PeerError: The peer failed or violated the protocol.
         """
-        watermarks = codec.NO_PURGE_WATERMARKS if purge_watermarks is None else purge_watermarks
         request = pb.CompareRequest(
             open=open_session.value,
             root_digest=root.digest if root.count else b"",
             row_count=root.count,
-            purge_watermarks=codec.encode_purge_watermarks(watermarks, self._range),
             forced=forced,
+            preview=preview,
         )
+        if watermarks is not None and watermarks.repaired.any():
+            request.watermarks.CopyFrom(codec.encode_watermarks(watermarks, self._range))
         if not self._is_open or epoch != self._epoch:
             request.hash_scheme, self._epoch = codec.encode_hash_scheme(HASH_VERSION, epoch), epoch
         if not self._is_open:
@@ -195,35 +199,31 @@ class PeerClient:
             self._needs_close = True
         response = await self._call_unary("Compare", request, pb.CompareResponse)
         with self._translate_errors():
-            result = self._parse_compare_response(response, root, watermarks, epoch)
+            result = self._parse_compare_response(response, root, epoch)
         should_be_open = open_session is OpenSession.ALWAYS or (
             open_session is OpenSession.IF_UNEQUAL and not result.equal
         )
         self._is_open = self._needs_close = should_be_open and result.rejection is None and result.epoch == epoch
         return result
 
-    def _parse_compare_response(
-        self, response: pb.CompareResponse, root: Root, purge_watermarks: NDArray[np.uint64], epoch: int
-    ) -> CompareResult:
-        if response.HasField("rejection"):
-            return CompareResult(
-                False, 0, purge_watermarks, epoch, rejection=Rejection.from_message(response.rejection)
-            )
-        merged_watermarks = np.maximum(
-            purge_watermarks, codec.decode_purge_watermarks(response.purge_watermarks, self._range)
+    def _parse_compare_response(self, response: pb.CompareResponse, root: Root, epoch: int) -> CompareResult:
+        watermarks = (
+            codec.decode_watermarks(response.watermarks, self._range) if response.HasField("watermarks") else None
         )
+        if response.HasField("rejection"):
+            return CompareResult(False, 0, watermarks, epoch, rejection=Rejection.from_message(response.rejection))
         if response.equal:
-            return CompareResult(True, root.count, merged_watermarks, epoch)
+            return CompareResult(True, root.count, watermarks, epoch)
         if response.hash_scheme:
             peer_epoch = codec.decode_hash_scheme(response.hash_scheme)[1]
             if peer_epoch == epoch:
                 # The peer has closed the session, so this response must not be mistaken for one that leaves it open.
                 raise PeerMessageError(f"the response reports a hash epoch mismatch, but both epochs are {epoch}")
-            return CompareResult(False, 0, merged_watermarks, peer_epoch)
+            return CompareResult(False, 0, watermarks, peer_epoch)
         count = root.count + response.row_count_delta
         if count < 0:
             raise PeerMessageError(f"invalid row count: expected at least 0, got {count}")
-        return CompareResult(False, count, merged_watermarks, epoch)
+        return CompareResult(False, count, watermarks, epoch)
 
     async def locate(self, request: LocateRequest) -> LocateReply:
         """Run one step of the search for differences against the peer's snapshot.

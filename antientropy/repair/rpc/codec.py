@@ -480,7 +480,7 @@ class RejectionKind(Enum):
     HASH_VERSION = pb.Rejection.KIND_HASH_VERSION
     """The two sides use different versions of the hash functions."""
     STALE_REPLICA = pb.Rejection.KIND_STALE_REPLICA
-    """The replica was down for longer than tombstones were kept. ``detail`` explains how to recover."""
+    """The peer or another replica of the session is stale. The peer's watermarks show which."""
     NOT_READY = pb.Rejection.KIND_NOT_READY
     """The replica is still building its index."""
     NOT_A_REPLICA = pb.Rejection.KIND_NOT_A_REPLICA
@@ -519,9 +519,9 @@ class CompareResult:
     """True if the roots are equal."""
     root_count: int
     """The number of rows that the peer has in the range."""
-    purge_watermarks: NDArray[np.uint64]
-    """The element-wise maximum of both sides' purge watermarks, with shape (256,). The peer's root and snapshot are
-    based on them. If they exceed those in the request, the coordinator must adopt them for its own snapshot."""
+    watermarks: Watermarks | None
+    """The peer's watermarks, if those of the request did not account for them. No rows may be exchanged until a
+    comparison has been made with watermarks that do."""
     epoch: int
     """The peer's hash epoch. If it differs from the local one, nothing was compared. The side with the older epoch
     must rebuild its index before the next comparison. If that is the peer, it has already started."""

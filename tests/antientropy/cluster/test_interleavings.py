@@ -31,6 +31,7 @@ from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
 from antientropy.core.versions import version_at
 from antientropy.repair.rpc.codec import write_range
 from antientropy.repair.rpc.transport import CallError
+from antientropy.replica.watermarks import WatermarkStore
 from antientropy.v1 import repair_pb2 as pb
 
 SESSION = 1
@@ -178,6 +179,8 @@ async def test_partition_is_not_served_if_its_only_source_is_removed_as_the_repa
     assert partition_of(key) in node.roster.find_lost_partitions()
 
 
+# The fence of a partition that is not held would otherwise follow the clock.
+@patch.object(WatermarkStore, "renew", lambda *_: None)
 @in_cluster
 async def test_partition_that_is_recreated_during_its_enrollment_inherits_no_write_fence(
     cluster: ShardedCluster,

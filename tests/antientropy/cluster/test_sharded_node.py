@@ -15,7 +15,6 @@ from antientropy.core.placement import partition_of
 from antientropy.core.roster import PartitionState
 from antientropy.core.versions import version_at
 from antientropy.errors import StoreCorruptError
-from antientropy.repair.maintenance import Maintenance
 from gossiper import AsyncGossiper, GossipConfig, LifecycleError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX
 
@@ -191,11 +190,12 @@ async def test_node_that_lost_its_store_serves_no_reads_until_it_is_filled(clust
     cluster.assert_rows_are_on_exactly_their_owners()
 
 
-async def restore_after_two_repairs(cluster: ShardedCluster) -> None:
+async def restore_after_repairs(cluster: ShardedCluster, count: int) -> None:
     await cluster.grow_and_fill(3)
+    await cluster.repair_all()
     backup = back_up(cluster.stores[3])
     await cluster.write(KEYS, deleted=True)
-    for _ in range(2):
+    for _ in range(count):
         await asyncio.sleep(10)
         async for _ in cluster[1].repair_service.repair("default"):
             pass
@@ -208,14 +208,13 @@ async def restore_after_two_repairs(cluster: ShardedCluster) -> None:
 @pytest.mark.slow
 @in_cluster
 async def test_backup_that_is_restored_just_before_a_purge_catches_up(cluster: ShardedCluster) -> None:
-    with patch.object(Maintenance, "purge", AsyncMock()):
-        await restore_after_two_repairs(cluster)
-        await cluster.wait_until(lambda: cluster.stores[3].tombstone_count == len(KEYS))
+    await restore_after_repairs(cluster, 1)
+    await cluster.wait_until(lambda: cluster.stores[3].tombstone_count == len(KEYS))
 
 
 @in_cluster
 async def test_stale_backup_does_not_count_as_a_copy(cluster: ShardedCluster) -> None:
-    await restore_after_two_repairs(cluster)
+    await restore_after_repairs(cluster, 2)
     await cluster.wait_until(lambda: not cluster[3]._ring.member.sources)
     await cluster.kill(1, 2)
     await asyncio.sleep(60)

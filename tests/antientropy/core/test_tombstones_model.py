@@ -1,9 +1,9 @@
 """Model-based tests that no deleted row is resurrected and no live row is lost.
 
 :mod:`deletes_model` runs random histories of writes, deletes, late deliveries, interrupted sessions, partial repairs,
-interrupted purges, crashes, restored backups, wiped disks and changes to the replica set. After every step, no disk may
-contain a row that was deleted on it. At the end, all writes are delivered and the replicas are repaired, and each key
-must have its latest write.
+concurrent sessions and bulk copies, interrupted purges, crashes, restored backups, wiped disks and changes to the
+replica set. After every step, no disk may contain a row that was deleted on it, and no healthy replica may be stale. At
+the end, all writes are delivered and the replicas are repaired, and each key must have its latest write.
 
 Planted bugs show that the model can detect violations. Random histories find the common ones. Each rare one has a
 handwritten history, which passes under the correct rules.
@@ -17,6 +17,7 @@ from random import Random
 
 import pytest
 from deletes_model import (
+    RANGES,
     DeletedRowReturnedError,
     HealthyReplicaRejectedError,
     LiveRowLostError,
@@ -54,6 +55,7 @@ def test_random_histories_are_safe_and_cover_the_important_events() -> None:
     event_counts = run_random_histories(Rules(), seeds=range(80))
     for event in (
         "complete",
+        "concurrent",
         "confirmed without a session",
         "purged before the end",
         "late write rejected",
@@ -153,6 +155,7 @@ def repair_without_one_replica(model: Model) -> None:
 
 
 def push_from_an_abandoned_session(model: Model) -> None:
+    model.rules.purge_waits_for_sessions = False  # That rule would prevent this history too.
     model.write("a", False, ("A",))
     model.start_session("A", restricted=False)
     while not model.delayed_pushes:
@@ -166,48 +169,109 @@ def push_from_an_abandoned_session(model: Model) -> None:
     model.check()
 
 
-def late_write_after_the_stale_check(model: Model) -> None:
-    model.back_up("B")
-    model.write("a", False, ("A",))
-    model.write("a", True, ("A", "B"))
-    model.write("b", False, ("A", "B"))
+def copy(model: Model, source: str, target: str) -> None:
+    model.start_copy(source, target)
+    finish(model)
+
+
+def wipe(model: Model, name: str) -> None:
+    model.reset_store(name)
+    model.start(name)
+
+
+def purge_a_row_of_a_backup(model: Model) -> None:
+    """Leave a backup of C with a row whose tombstone all replicas have purged."""
+    model.write("a", False, ("A", "B", "C"))
+    model.back_up("C")
+    model.write("a", True, ("A", "B", "C"))
     for _ in range(2):
-        repair(model, "A")
-    model.purge_one("A")
-    restore(model, "B")
-    repair(model, "A", restricted=True)
-    model.deliver(0)
-    repair(model, "A")
+        model.run_full_repair("A")
+
+
+def fill_from_a_stale_replica(model: Model) -> None:
+    purge_a_row_of_a_backup(model)
+    restore(model, "C")
+    wipe(model, "B")
+    copy(model, "C", "B")
+    copy(model, "B", "A")
     model.check()
 
 
-def fill_by_an_unconfirmed_repair(model: Model) -> None:
-    model.back_up("B")
-    model.write("a", False, ("A", "B"))
-    for _ in range(2):
-        repair(model, "A")
-    restore(model, "B")
-    model.replicas["B"].was_away = False  # It is empty, like a node that takes the range over.
-    repair(model, "A", restricted=True)
+def meet_a_stale_replica_after_a_partial_fill(model: Model) -> None:
+    purge_a_row_of_a_backup(model)
+    restore(model, "C")
+    wipe(model, "B")
+    copy(model, "A", "B")
+    model.replicas["B"].highest_versions = dict(model.replicas["A"].highest_versions)  # It now stands for A.
     model.crash("B")
     model.start("B")
-    model.write("b", False, ("A",))
+    copy(model, "C", "B")
+    model.check()
+
+
+def fill_from_a_stale_replica_before_the_confirmation(model: Model) -> None:
+    purge_a_row_of_a_backup(model)
+    wipe(model, "B")
+    model.start_session("A", restricted=False)
+    finish(model, confirm=False)
+    restore(model, "C")
+    model.start_copy("C", "B")
+    finish(model)
+    copy(model, "B", "A")
+    model.check()
+
+
+def confirm_during_a_copy(model: Model) -> None:
+    model.write("a", False, ("A", "B", "C"))
+    model.back_up("C")
+    model.write("a", True, ("A", "B", "C"))
+    repair(model, "A")
+    model.start_session("A", restricted=False)
+    finish(model, confirm=False)
+    restore(model, "C")
+    model.start_copy("C", "B")
+    advance(model, 3)  # Both sides have admitted each other.
+    while model.finished_sessions:
+        model.follow_up(0)
+    model.purge_one("B")
+    finish(model)
+    model.check()
+
+
+def repair_half_of_a_bucket(model: Model) -> None:
+    model.write("b", False, ("A", "B"))
+    model.write("b", True, ("A",))
+    for _ in range(2):
+        model.start_session("A", False, RANGES[1])
+        finish(model)
+    model.purge_one("A")
+    repair(model, "A")
+    model.check()
+
+
+def take_over_after_a_purge(model: Model) -> None:
+    model.leave("C")
+    model.write("a", True, ("A", "B"))
+    for _ in range(2):
+        model.run_full_repair("A")
+    model.join("C")
     repair(model, "A")
 
 
-def overwrite_between_snapshot_and_stale_check(model: Model) -> None:
-    model.write("a", False, ("A", "B"))
-    model.back_up("B")
-    model.write("a", True, ("A", "B"))
-    for _ in range(2):
-        repair(model, "A")
-    model.purge_one("A")
-    restore(model, "B")
+def lower_a_watermark_that_has_been_reported(model: Model) -> None:
+    model.write("a", True, ("A", "B", "C"))
     model.start_session("A", restricted=False)
-    advance(model, 7)  # Both replicas have opened their snapshots.
-    model.write("a", False, ("B",))
-    finish(model)
-    model.check()
+    finish(model, confirm=False)
+    wipe(model, "B")
+    model.start_session("A", restricted=False)
+    advance(model, 4)  # A and B have reported their watermarks.
+    model.switch()
+    model.start_copy("C", "B")
+    finish(model)  # B has the old watermark of C, which is then confirmed.
+    model.switch()
+    finish(model, confirm=False)
+    model.finished_sessions.clear()
+    repair(model, "A")
 
 
 def update_coordinator_after_peer_matched(model: Model) -> None:
@@ -228,6 +292,7 @@ def update_coordinator_after_peer_matched(model: Model) -> None:
 
 
 def restore_before_the_confirmation(model: Model) -> None:
+    repair(model, "A")
     model.write("a", False, ("A", "B"))
     model.write("a", True, ("A",))
     model.start_session("A", restricted=False)
@@ -240,7 +305,7 @@ def restore_before_the_confirmation(model: Model) -> None:
 
 
 def lose_a_confirmation(model: Model) -> None:
-    model.write("a", False, ("A", "B"))
+    model.write("a", True, ("A", "B"))
     model.start_session("A", restricted=False)
     finish(model, confirm=False)
     model.finished_sessions.clear()
@@ -269,9 +334,23 @@ def crash_during_purge(model: Model) -> None:
         ("checks_replica_set", repair_without_one_replica, "ABC", HealthyReplicaRejectedError),
         ("fence_before_snapshot", delete_between_snapshot_and_fence, "AB", DeletedRowReturnedError),
         ("leased_ranges_are_unequal", push_from_an_abandoned_session, "AB", DeletedRowReturnedError),
-        ("stale_check_raises_fence", late_write_after_the_stale_check, "AB", DeletedRowReturnedError),
-        ("records_stale_check", fill_by_an_unconfirmed_repair, "AB", HealthyReplicaRejectedError),
-        ("streams_current_rows", overwrite_between_snapshot_and_stale_check, "AB", DeletedRowReturnedError),
+        ("lowers_unconfirmed_watermark", fill_from_a_stale_replica, "ABC", DeletedRowReturnedError),
+        ("adopts_purge_before_rows", meet_a_stale_replica_after_a_partial_fill, "ABC", DeletedRowReturnedError),
+        ("renews_empty_buckets", take_over_after_a_purge, "ABC", HealthyReplicaRejectedError),
+        ("confirms_whole_buckets", repair_half_of_a_bucket, "AB", DeletedRowReturnedError),
+        (
+            "stale_replica_ignores_confirmation",
+            fill_from_a_stale_replica_before_the_confirmation,
+            "ABC",
+            DeletedRowReturnedError,
+        ),
+        (
+            "purge_needs_confirmed_watermarks",
+            lower_a_watermark_that_has_been_reported,
+            "ABC",
+            HealthyReplicaRejectedError,
+        ),
+        ("purge_waits_for_sessions", confirm_during_a_copy, "ABC", DeletedRowReturnedError),
         ("confirms_all_at_once", update_coordinator_after_peer_matched, "ABC", DeletedRowReturnedError),
         ("restart_clears_ledger", restore_before_the_confirmation, "AB", DeletedRowReturnedError),
         ("purges_below_earlier_repair", lose_a_confirmation, "AB", HealthyReplicaRejectedError),

@@ -204,6 +204,20 @@ async def test_nothing_is_copied_from_or_to_a_stale_replica(stale: int) -> None:
         assert cluster[1].store.row_count == 0
 
 
+async def test_tombstone_is_not_purged_while_a_copy_could_deliver_the_row_that_it_shadows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tombstone = Row(ROWS[0].key, ROWS[0].version + 1, b"", deleted=True)
+    async with memory_cluster(fill(ROWS), fill([tombstone]), config=TIMESTAMPS) as cluster:
+        gate, copy = Gate(cluster[0], monkeypatch), start_copy(cluster)
+        await wait_until(lambda: gate.waiting_count == 1 and cluster[1].service.copy_progress.rows_pending > 0)
+        set_watermarks(cluster[1], repaired=tombstone.version + 1, purged=tombstone.version + 1)
+        assert await cluster[1].service._maintenance.purge("kv") == 0
+        gate.opened.set()
+        await copy
+        assert cluster[1].store.get(tombstone.key) == tombstone
+
+
 async def test_both_sides_must_hold_the_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(fill(ROWS[:50]), MemoryRowStore()) as cluster:
         source, receiver = cluster.nodes

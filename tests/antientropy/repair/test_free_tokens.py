@@ -1,4 +1,4 @@
-"""Repair with an application's own membership, whose free token ranges cut through buckets and change hands.
+"""Repair with an application's own membership, whose token ranges change hands and may cut through buckets.
 
 The tests that move ranges follow the recipe in docs/repair.md, with the callback that the guide shows.
 """
@@ -18,15 +18,14 @@ from token_ring import TokenRing, compute_ring, find_range, make_keys, token_rin
 
 from antientropy import (
     MemoryRowStore,
-    RepairConfig,
     RepairOptions,
     RepairState,
     ReplicatedRange,
-    Row,
     SelectedRange,
     TokenRange,
 )
 from antientropy.core.rows import RowDigests
+from antientropy.core.tombstones import REPAIRED_WATERMARK_KEY, encode_versions
 from antientropy.stores.memory import MemoryReader
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
@@ -166,21 +165,18 @@ async def test_range_that_returns_after_it_was_dropped_resurrects_nothing() -> N
 
 
 @pytest.mark.slow
-async def test_rows_that_were_not_dropped_are_logged_and_dropping_them_unblocks_purging(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async with token_ring(4, 8, keeps_previous_replicas=False) as ring:
-        ring.write(make_keys(0, 2_000))
-        await ring.add()
-        ring.write(make_keys(0, 500), delete=True)
-        for _ in range(3):
+async def test_ranges_that_cut_buckets_move_and_keep_only_the_tombstones_of_those_buckets() -> None:
+    async with token_ring(4, 8, cuts_buckets=True) as ring:
+        ring.write(make_keys(0, 600))
+        ring.write(make_keys(0, 300), delete=True)
+        for _ in range(2):
             assert not await ring.run_round()
-        assert ring.count_tombstones()
-        assert "drop_range" in caplog.text
-        for part in ring.owners:
-            for endpoint in ring.stores.keys() - part.replicas:
-                ring.stores[endpoint].drop_range(part.token_range)
-        await check_deletes_are_purged(ring)
+        boundaries = {token >> 56 for tokens in ring.tokens.values() for token in tokens}
+        kept = [row for row in ring.written.values() if row.deleted and row.token >> 56 in boundaries]
+        assert 0 < ring.count_tombstones() <= 3 * len(kept)
+        await ring.add(2)
+        assert not await hand_off(ring)
+        assert ring.audit() == {}
 
 
 # --- the cost of equal replicas ---
@@ -203,7 +199,7 @@ async def test_equal_replicas_take_two_round_trips_and_read_no_rows_once_the_ran
         if crossing.is_request:
             calls[crossing.destination, crossing.method] += 1
 
-    async with token_ring(6, tokens_per_node) as ring:
+    async with token_ring(6, tokens_per_node, cuts_buckets=True) as ring:
         ring.write(make_keys(0, 6_000))
         await ring.restart(ring.services)
         monkeypatch.setattr(MemoryReader, "digests", count_rows)
@@ -270,7 +266,7 @@ async def test_lost_confirmation_delays_the_purge_by_one_repair() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [True, False], ids=["peer knows one more node", "peer knows one node less"])
 async def test_disputed_ranges_are_named_and_all_others_are_repaired(is_ahead: bool) -> None:
-    async with token_ring(6, 8) as ring:
+    async with token_ring(6, 8, cuts_buckets=True) as ring:
         ring.write(make_keys(0, 1_500), skip=["n1:1"])
         shared = [part for part in ring.parts if {"n0:1", "n1:1"} <= set(part.replicas)]
         other_ring = compute_ring(
@@ -313,14 +309,17 @@ async def test_stale_range_of_a_peer_does_not_stop_its_other_ranges() -> None:
         ring.write([old_row.key], delete=True)
         for _ in range(2):
             assert not await ring.run_round()
-        # The peer comes back with a deleted row, and without its record of repairs.
+        # The peer comes back with a deleted row, and without its record of the repairs of that row's bucket.
+        repaired = ring.services["n1:1"].peer_service.watermarks["kv"].read().repaired
+        repaired[old_row.token >> 56] = 0
         await ring.stop("n1:1")
         store = ring.stores["n1:1"] = type(ring.stores["n1:1"])()
         store.apply([old_row])
+        store.write_metadata(REPAIRED_WATERMARK_KEY, encode_versions(repaired))
         await ring.start("n1:1")
         last = await ring.repair("n0:1")
         assert last.state is RepairState.PARTIAL
-        assert "stale" in last.message
+        assert {fault.stale_error and fault.stale_error.stale_endpoint for fault in last.faults} == {"n1:1"}
         assert ring.stores["n0:1"].get(old_row.key) is None
         replicas = find_range(ring.parts, old_row.token).replicas
         others = [row for row in shared if find_range(ring.parts, row.token).replicas != replicas]
@@ -357,34 +356,3 @@ async def test_ranges_without_a_selected_replica_are_mentioned() -> None:
         ]
         last = (await run_repair(cluster[0], RepairOptions(peers=(selected,))))[-1]
         assert "1 of 2 ranges were not compared" in last.notes[0]
-
-
-@pytest.mark.parametrize("is_repaired_first", [True, False])
-async def test_range_moves_to_a_node_that_has_purged_its_neighbor_in_the_bucket(is_repaired_first: bool) -> None:
-    config = RepairConfig(version_at=lambda seconds: int(seconds * 1000), purge_interval_seconds=3_600)
-    async with memory_cluster(*(MemoryRowStore() for _ in range(3)), config=config) as cluster:
-        new, *previous = cluster.ring.endpoints
-        moving_row = Row(b"key", int(cluster.clock() * 1000), b"v")
-        tombstone = Row(b"deleted", moving_row.version, b"", True)
-        moving = TokenRange(moving_row.token, moving_row.token)
-        kept = [TokenRange(0, moving.first - 1), TokenRange(moving.last + 1, 2**64 - 1)]
-
-        def place(*replicas: str) -> None:
-            parts = [ReplicatedRange(part, (new,), new) for part in kept]
-            cluster.ring.parts = [parts[0], ReplicatedRange(moving, replicas, previous[0]), parts[1]]
-
-        place(*previous)
-        cluster[0].store.apply([tombstone])
-        cluster[1].store.apply([moving_row])
-        for _ in range(2):
-            cluster.clock.offset_seconds += 7_200
-            await run_repair(cluster[0])
-        assert await cluster[0].service._maintenance.purge("kv") == 1
-        if not is_repaired_first:
-            place(new, *previous)
-            assert (await run_repair(cluster[1]))[-1].state is not RepairState.COMPLETED
-            place(*previous)
-        await run_repair(cluster[1])
-        place(new, *previous)
-        assert (await run_repair(cluster[1]))[-1].state is RepairState.COMPLETED
-        assert cluster[0].store.get(b"key") == moving_row

@@ -54,6 +54,7 @@ class Node:
         participant: Any = SimpleNamespace(
             watermarks={"rows": self.watermarks},
             close_expired_sessions=self.sweep,
+            is_leased=lambda _keyspace, _token_range: self.is_repairing,
         )
         membership: Any = SimpleNamespace(
             local_endpoint=B, ranges=lambda keyspace: {"rows": self.ranges}[keyspace], is_alive=self.alive.__contains__
@@ -73,7 +74,7 @@ class Node:
     def permit_purge(self, token_range: TokenRange, version: int) -> None:
         """Join and confirm a repair that permits purging below `version`."""
         self.watermarks.join(1, [token_range], self.repaired_version)
-        self.watermarks.confirm(1, [Confirmation(token_range, version, zero_versions())], [FULL])
+        self.watermarks.confirm(1, [Confirmation(token_range, version, zero_versions())])
 
     async def sweep(self) -> None:
         self.sweep_count += 1
@@ -126,6 +127,16 @@ def test_coordinators_permission_is_capped_by_the_local_repaired_version() -> No
     node = Node(repaired_version=11)
     node.permit_purge(FULL, 100)
     assert node.purge() == TOMBSTONES[:10]
+
+
+@pytest.mark.parametrize(("is_leased", "expected"), [(False, 960), (True, 100)])
+def test_empty_bucket_that_the_node_does_not_hold_is_renewed_unless_a_session_still_uses_it(
+    is_leased: bool, expected: int
+) -> None:
+    node = Node(rows=[])
+    node.ranges, node.is_repairing = [ReplicatedRange(TokenRange(0, 0), (A, B), A)], is_leased
+    run(node.maintenance.purge("rows"))
+    assert node.watermarks.read().repaired.tolist() == [100] + [expected] * 255
 
 
 def test_nothing_is_purged_during_a_repair() -> None:

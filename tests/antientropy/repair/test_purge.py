@@ -16,12 +16,9 @@ from antientropy import (
     RepairState,
     Row,
     RowReader,
-    TokenRange,
     limits,
 )
 from antientropy.core import tombstones
-from antientropy.core.tokens import TOKEN_MAX
-from antientropy.replica.watermarks import WatermarkStore
 from peerkit.rpc.fake_network import Crossing
 
 
@@ -235,25 +232,9 @@ async def test_forced_repair_also_streams_to_peers_equal_to_coordinator() -> Non
             tombstones.PURGE_WATERMARK_KEY, tombstones.encode_versions(tombstones.uniform_versions(50))
         )
     stores[2].apply([Row(b"new", 100, b"")])
-    async with memory_cluster(*stores, config=RepairConfig(purge_interval_seconds=1_000.0)) as cluster:
+    async with memory_cluster(
+        *stores, config=RepairConfig(version_at=version_at, purge_interval_seconds=1_000.0)
+    ) as cluster:
         last = (await run_repair(cluster[0], RepairOptions(force=True)))[-1]
         assert last.state is RepairState.COMPLETED, last.message
         assert cluster.is_converged()
-
-
-def test_peer_purge_watermarks_are_adopted_only_for_repaired_range() -> None:
-    """Repairing part of a bucket must not cause replicas of the rest of the bucket to be rejected as stale."""
-    middle = 1 << 55
-    lower, upper, rest = (
-        TokenRange(0, middle - 1),
-        TokenRange(middle, 2 * middle - 1),
-        TokenRange(2 * middle, TOKEN_MAX),
-    )
-    for repaired_range, adopted in ((lower, 0), (TokenRange(0, 2 * middle - 1), 50)):
-        store = MemoryRowStore()
-        watermarks = WatermarkStore(store)
-        for repair, token_range, purged_below in ((1, TokenRange.full(), 0), (2, repaired_range, 50)):
-            watermarks.join(repair, [token_range], 50 + 10 * repair)
-            confirmation = tombstones.Confirmation(token_range, 0, tombstones.uniform_versions(purged_below))
-            watermarks.confirm(repair, [confirmation], [lower, upper, rest])
-        assert int(watermarks.read().purge_watermarks[0]) == adopted

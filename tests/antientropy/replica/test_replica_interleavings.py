@@ -9,8 +9,15 @@ import pytest
 from interleaving import interleave
 
 from antientropy import MemoryRowStore, Row, TokenRange
-from antientropy.core.tombstones import Confirmation, Watermarks, overlapping_buckets, uniform_versions
-from antientropy.errors import StoreClosedError
+from antientropy.core.tombstones import (
+    WATERMARK_KEYS,
+    Confirmation,
+    Watermarks,
+    encode_versions,
+    overlapping_buckets,
+    uniform_versions,
+)
+from antientropy.errors import StaleReplicaError, StoreClosedError
 from antientropy.replica import undo_log
 from antientropy.replica.indexed import Replica
 from antientropy.replica.watermarks import WatermarkStore
@@ -35,13 +42,25 @@ def test_row_that_is_written_just_after_the_first_scan_has_started_is_indexed(ri
     replica.close()
 
 
+ALL = overlapping_buckets(FULL)
+
+
+def make_peer(version: int) -> Watermarks:
+    return Watermarks(*[uniform_versions(version)] * 3)
+
+
+def pardon(watermarks: WatermarkStore, version: int) -> None:
+    watermarks.admit_session({"there": make_peer(version)}, FULL, local="here", force=True, preview=False)
+
+
 CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
     "join": lambda watermarks: watermarks.join(2, [FULL], 200),
-    "confirm": lambda watermarks: watermarks.confirm(1, [Confirmation(FULL, 0, uniform_versions(0))], [FULL]),
-    "inherit": lambda watermarks: watermarks.inherit([Watermarks.for_new_store(200)], overlapping_buckets(FULL)),
-    "adopt_purge": lambda watermarks: watermarks.adopt_purge(uniform_versions(200)),
-    "find_stale_buckets": lambda watermarks: watermarks.find_stale_buckets(FULL, uniform_versions(200)),
-    "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50),
+    "confirm": lambda watermarks: watermarks.confirm(1, [Confirmation(FULL, 0, uniform_versions(0))]),
+    "inherit": lambda watermarks: watermarks.inherit([make_peer(200)], ALL),
+    "renew": lambda watermarks: watermarks.renew(200, ALL),
+    "admit": lambda watermarks: watermarks.admit(Watermarks(), ALL, local="here", remote="there"),
+    "admit_session": lambda watermarks: pardon(watermarks, 200),
+    "lower_future_fences": lambda watermarks: watermarks.lower_future_fences(50, 40),
 }
 
 
@@ -49,25 +68,25 @@ CHANGES: dict[str, Callable[[WatermarkStore], object]] = {
 def test_watermark_change_does_not_undo_a_concurrent_one(change: str) -> None:
     store = MemoryRowStore()
     watermarks = WatermarkStore(store)
+    watermarks.initialize(60)
     watermarks.join(1, [FULL], 100)
-    with interleave(store, "write_metadata", lambda: watermarks.adopt_purge(uniform_versions(900))):
+    with interleave(store, "write_metadata", lambda: pardon(watermarks, 900)):
         CHANGES[change](watermarks)
-    stored = watermarks.read()
-    assert {*stored.fence.tolist(), *stored.repaired.tolist()} == {900}
+    stored = [store.read_metadata(name) for name in WATERMARK_KEYS]
+    assert stored == [encode_versions(uniform_versions(900))] * 3
 
 
 def test_stale_bucket_is_reported_whenever_the_handoff_asks_for_it() -> None:
-    store = MemoryRowStore()
-    store.apply([ROW])
-    watermarks, stale_buckets = WatermarkStore(store), set[int]()
+    watermarks, stale_buckets = WatermarkStore(MemoryRowStore()), set[int]()
     previous_profiler = sys.getprofile()
     # The event loop may run before and after any call that the worker thread makes.
     sys.setprofile(lambda *_: stale_buckets.update(watermarks.take_stale_buckets()))
     try:
-        is_stale = watermarks.find_stale_buckets(FULL, uniform_versions(100))
+        with pytest.raises(StaleReplicaError):
+            watermarks.admit(make_peer(100), ALL, local="here", remote="there")
     finally:
         sys.setprofile(previous_profiler)
-    assert is_stale.argmax() in stale_buckets | watermarks.take_stale_buckets()
+    assert len(stale_buckets | watermarks.take_stale_buckets()) == len(ALL)
 
 
 def test_snapshot_that_expires_as_a_read_starts_does_not_show_the_current_rows(monkeypatch: pytest.MonkeyPatch) -> None:

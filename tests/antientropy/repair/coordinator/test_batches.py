@@ -48,23 +48,24 @@ def read_repaired(cluster: Cluster) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "entries",
+    ("entries", "watermarks"),
     [
-        [],
-        [Entry()],
-        [Entry()] * 3,
-        [Entry(), Entry.FromString(b"\x08\x63")],
-        [Entry(), Entry(repaired_version=bytes(9))],
-        [Entry(), Entry(purge_watermarks=b"\x08")],
-        [Entry(), Entry(purge_watermarks=bytes(3))],
+        ([], None),
+        ([Entry()], None),
+        ([Entry()] * 3, None),
+        ([Entry(), Entry.FromString(b"\x08\x63")], None),
+        ([Entry(), Entry(confirmed_version=bytes(9))], None),
+        ([Entry()] * 2, pb.Watermarks(repaired=b"\x08")),
+        ([Entry()] * 2, pb.Watermarks(purged=bytes(3))),
+        ([Entry()] * 2, pb.Watermarks(repaired=b"\xff" * 9, purged=b"\xff" * 9)),
     ],
-    ids=["empty", "too few", "too many", "unknown outcome", "long version", "truncated column", "trailing bytes"],
+    ids=["empty", "too few", "too many", "outcome", "long version", "truncated", "trailing bytes", "future purge"],
 )
 async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_repaired(
-    cluster: Cluster, entries: list[Entry]
+    cluster: Cluster, entries: list[Entry], watermarks: pb.Watermarks | None
 ) -> None:
     before = read_repaired(cluster)
-    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=entries))
+    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=entries, watermarks=watermarks))
     last = (await run_repair(cluster[0]))[-1]
     assert last.state is RepairState.PARTIAL
     assert "protocol" in last.message
@@ -74,8 +75,8 @@ async def test_invalid_reply_to_validate_confirms_nothing_and_the_others_are_rep
 
 
 async def test_peer_cannot_bring_a_purge_forward_or_block_writes_with_excessive_watermarks(cluster: Cluster) -> None:
-    entry = Entry(repaired_version=b"\xff" * 8, purge_watermarks=b"\xff" * 9)
-    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=[entry] * 2))
+    entry, watermarks = Entry(confirmed_version=b"\xff" * 8), pb.Watermarks(repaired=b"\xff" * 9)
+    replace_reply(cluster, "Validate", lambda: pb.ValidateResponse(ranges=[entry] * 2, watermarks=watermarks))
     await run_repair(cluster[0])
     for node in cluster.nodes:
         assert await node.service._maintenance.purge("kv") == 0

@@ -10,7 +10,6 @@ write. ``test_tombstones_model`` checks the same rules on many more histories, w
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from unittest.mock import patch
@@ -24,6 +23,7 @@ from antientropy import (
     MemoryRowStore,
     RepairConfig,
     RepairError,
+    RepairMode,
     RepairOptions,
     RepairState,
     ReplicatedRange,
@@ -34,14 +34,9 @@ from antientropy import (
 from antientropy.core import tombstones
 from antientropy.core.tokens import bucket_of
 from antientropy.replica.indexed import EPOCH_KEY
-from peerkit.rpc.fake_network import Fault, FaultKind
+from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
-METADATA_KEYS = (
-    tombstones.WRITE_FENCE_KEY,
-    tombstones.REPAIRED_WATERMARK_KEY,
-    tombstones.PURGE_WATERMARK_KEY,
-    EPOCH_KEY,
-)
+METADATA_KEYS = (*tombstones.WATERMARK_KEYS, tombstones.CONFIRMED_KEY, EPOCH_KEY)
 KEYS = [b"key %d" % number for number in range(6)]
 ALL_NODES = (0, 1, 2)
 DELAY_SECONDS = 100.0
@@ -87,6 +82,8 @@ class Scenario:
     seen_versions: list[dict[bytes, int]] = field(default_factory=lambda: [{}, {}, {}])
     written: dict[int, Row] = field(default_factory=dict)
     outcomes: list[str] = field(default_factory=list)
+    stale_pairs: set[tuple[str, str]] = field(default_factory=set)
+    """The stale replica and the one that has purged, for each rejection in the last repair."""
 
     def store(self, node: int) -> MemoryRowStore:
         store = self.cluster[node].store
@@ -115,6 +112,8 @@ class Scenario:
         try:
             updates = await run_repair(self.cluster[coordinator], options)
             state, output = updates[-1].state, join_messages(updates)
+            errors = [fault.stale_error for fault in updates[-1].faults if fault.stale_error]
+            self.stale_pairs = {(error.stale_endpoint, error.purged_endpoint) for error in errors}
         except RepairError as error:
             state, output = RepairState.FAILED, str(error)
         self.outcomes.append(f"{state.value}: {output}")
@@ -176,6 +175,12 @@ class Scenario:
         others = [purge_watermarks[index] for index in ALL_NODES if index != node]
         return bool((tombstones.merge_versions(*others) < purge_watermarks[node]).any())
 
+    def take_stale_nodes(self) -> list[int]:
+        """Return the nodes that have learned that they are stale."""
+        return [
+            node for node in ALL_NODES if self.cluster[node].service.peer_service.watermarks["kv"].take_stale_buckets()
+        ]
+
     def check_no_resurrection(self) -> None:
         """Assert that no store has a live row that is older than an earlier observed version of the same key."""
         for node in ALL_NODES:
@@ -197,7 +202,7 @@ class Scenario:
         for _ in ALL_NODES:
             if await self.repair(0) is RepairState.COMPLETED:
                 break
-            stale_nodes = [node for node in ALL_NODES if f"{self.cluster[node].endpoint} is stale" in self.outcomes[-1]]
+            stale_nodes = [node for node in ALL_NODES if self.cluster[node].endpoint in dict(self.stale_pairs)]
             assert stale_nodes, self.outcomes[-1]
             for node in stale_nodes:
                 await self.replace(node, MemoryRowStore(), {})
@@ -238,7 +243,6 @@ async def test_late_writes_do_not_resurrect_purged_rows(scenario: Scenario) -> N
     await scenario.heal()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", ALL_NODES)
 async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenario, coordinator: int) -> None:
     cluster = scenario.cluster
@@ -251,14 +255,63 @@ async def test_restored_backup_is_rejected_with_recovery_advice(scenario: Scenar
     assert await scenario.restore() == 2
     state = await scenario.repair(coordinator)
     assert state in (RepairState.PARTIAL, RepairState.FAILED)
-    time = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d\+00:00"
-    pattern = rf"n2:1 is stale .*{time}.*tombstones.*{time}"
-    assert re.search(pattern, scenario.outcomes[-1])
+    assert scenario.stale_pairs in ({("n2:1", "n0:1")}, {("n2:1", "n1:1")})
+    assert scenario.take_stale_nodes() == [2]
+    assert KEYS[0] in cluster[2].rows(), "a rejection deletes nothing"
     assert "--force" in scenario.outcomes[-1]
     assert KEYS[0] not in cluster[0].rows()
     assert KEYS[0] not in cluster[1].rows()
     await scenario.heal()
     assert KEYS[0] not in cluster[2].rows()
+
+
+@pytest.mark.parametrize("coordinator", ALL_NODES)
+async def test_new_replica_stays_healthy_in_a_repair_with_a_stale_one(scenario: Scenario, coordinator: int) -> None:
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    scenario.write(KEYS[1])
+    await scenario.repair_and_purge()
+    await scenario.restore()
+    await scenario.replace(1, MemoryRowStore(), {})
+    await scenario.repair(coordinator)
+    assert (scenario.stale_pairs, scenario.take_stale_nodes()) == ({("n2:1", "n0:1")}, [2])
+    assert await scenario.repair(0, RepairOptions(peers=("n1:1",))) is RepairState.COMPLETED
+    assert scenario.cluster[1].rows().keys() == {KEYS[1]}
+
+
+async def test_replica_that_a_partial_repair_has_filled_rejects_a_backup_after_a_restart(scenario: Scenario) -> None:
+    scenario.write(KEYS[0])
+    scenario.back_up(2)
+    scenario.write(KEYS[0], delete=True)
+    scenario.write(KEYS[1])
+    await scenario.repair_and_purge()
+    await scenario.replace(1, MemoryRowStore(), {})
+    assert await scenario.repair(1, RepairOptions(peers=("n0:1",))) is RepairState.COMPLETED
+    await scenario.cluster.restart(1)
+    assert await scenario.repair(2, RepairOptions(peers=("n1:1",))) is RepairState.COMPLETED
+    await scenario.restore()
+    assert await scenario.repair(2, RepairOptions(peers=("n1:1",))) is RepairState.FAILED
+    assert (scenario.stale_pairs, scenario.take_stale_nodes()) == ({("n2:1", "n1:1")}, [2])
+
+
+@pytest.mark.parametrize("coordinator", ALL_NODES)
+async def test_purge_after_the_validation_is_taken_into_account(scenario: Scenario, coordinator: int) -> None:
+    scenario.write(KEYS[0], targets=(2,), drop=True)
+
+    def purge_on_first_node(crossing: Crossing) -> None:
+        if crossing.method == "Compare":
+            scenario.store(0).purge(tombstones.uniform_versions(purged), 0)
+
+    purged = version_at(scenario.cluster.clock())
+    scenario.advance_time()
+    for node in (0, 1):
+        scenario.store(node).write_metadata("repaired", tombstones.encode_versions(tombstones.uniform_versions(purged)))
+        scenario.store(node).write_metadata(tombstones.CONFIRMED_KEY, bytes([1] * 256))
+    scenario.cluster.network.faults = purge_on_first_node
+    await scenario.repair(coordinator)
+    assert (set(dict(scenario.stale_pairs)), scenario.take_stale_nodes()) == ({"n2:1"}, [2])
+    assert not scenario.cluster[0].rows()
 
 
 async def test_purge_watermarks_survive_replacement_of_every_node_that_purged(scenario: Scenario) -> None:
@@ -292,10 +345,14 @@ async def test_forced_repair_admits_stale_replica_and_may_resurrect_rows(scenari
     scenario.write(KEYS[0], delete=True)
     await scenario.repair_and_purge()
     await scenario.restore()
+    for node in ALL_NODES:
+        await scenario.repair(node, RepairOptions(force=True, mode=RepairMode.PREVIEW))
+    assert await scenario.repair(0) is RepairState.PARTIAL, "a preview must not end the staleness"
     scenario.seen_versions = [{}, {}, {}]
     assert await scenario.repair(0, RepairOptions(force=True)) is RepairState.COMPLETED
     assert not cluster[0].rows()[KEYS[0]].deleted, "a forced repair should resurrect the row, as documented"
     assert cluster.is_converged()
+    assert await scenario.repair(0) is RepairState.COMPLETED
 
 
 @pytest.mark.parametrize("between_buckets", [True, False])
@@ -351,7 +408,7 @@ async def test_only_empty_store_gets_initial_watermarks() -> None:
     async with memory_cluster(MemoryRowStore(), populated_store, config=CONFIG) as cluster:
         empty, existing = (node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes)
         assert version_at(cluster.clock() - 2 * DELAY_SECONDS) < int(empty.fence.min()) <= version_at(cluster.clock())
-        assert not empty.repaired.any()
+        assert (empty.repaired == empty.fence).all()
         assert not existing.fence.any()
         assert not existing.repaired.any()
         assert cluster[0].store.apply([Row(KEYS[1], 5, b"older than the store")]) == 0
@@ -399,7 +456,8 @@ async def test_random_histories_never_resurrect_rows(seed: int) -> None:
 
 async def test_planted_bug_is_detected(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the stale replica check disabled, a restored backup resurrects a deleted row."""
-    monkeypatch.setattr(tombstones, "find_stale_buckets", lambda *_: np.zeros(256, np.bool_))
+    monkeypatch.setattr(tombstones.Watermarks, "find_stale_buckets", lambda *_: np.zeros(256, np.bool_))
+    monkeypatch.setattr(tombstones.Watermarks, "is_within", lambda *_: True)
     scenario.write(KEYS[0])
     scenario.back_up(2)
     scenario.write(KEYS[0], delete=True)

@@ -442,9 +442,9 @@ async def locate(client: PeerClient) -> object:
 @pytest.mark.parametrize(
     ("call", "responses", "match"),
     [
-        (compare, [pb.CompareResponse(purge_watermarks=b"\x08")], "truncated"),
+        (compare, [pb.CompareResponse(watermarks=pb.Watermarks(purged=b"\x08"))], "truncated"),
         (compare, [pb.CompareResponse(row_count_delta=-5)], "-5"),
-        (compare, [pb.CompareResponse(purge_watermarks=b"\xff" + bytes(9))], "version"),
+        (compare, [pb.CompareResponse(watermarks=pb.Watermarks(repaired=b"\xff" + bytes(9)))], "version"),
         (compare, [pb.CompareResponse(rejection=pb.Rejection())], "kind"),
         (locate, [pb.LocateResponse(body=b"no answer")], "protocol"),
         (fetch, [make_chunk(make_row(3))], "requested"),

@@ -842,9 +842,9 @@ def make_lease_rejection(_request_count: int) -> pb.CompareResponse:
 
 
 def make_purge_response(version: int) -> pb.CompareResponse:
-    return pb.CompareResponse(
-        purge_watermarks=codec.encode_purge_watermarks(tombstones.uniform_versions(version), TokenRange.full())
-    )
+    versions = tombstones.uniform_versions(version)
+    watermarks = tombstones.Watermarks(versions, versions, versions)
+    return pb.CompareResponse(watermarks=codec.encode_watermarks(watermarks, TokenRange.full()))
 
 
 def make_epoch_response(epoch: int) -> pb.CompareResponse:
@@ -856,8 +856,8 @@ def make_epoch_response(epoch: int) -> pb.CompareResponse:
     ("make_response", "expected_text"),
     [
         (make_lease_rejection, "skipped"),
-        (make_purge_response, "raising"),
-        (lambda request_count: make_purge_response(2**40 + request_count), "purging"),
+        (make_purge_response, "changing"),
+        (lambda request_count: make_purge_response(2**62 + request_count), "future"),
         (lambda request_count: make_epoch_response(request_count + 1), "requesting"),
         (lambda _: make_epoch_response(2**20), "protocol"),
     ],
@@ -872,6 +872,7 @@ async def test_misbehaving_replica_is_skipped_and_reported(
     for store in stores:
         for key in (tombstones.WRITE_FENCE_KEY, tombstones.REPAIRED_WATERMARK_KEY):
             store.write_metadata(key, tombstones.encode_versions(tombstones.uniform_versions(2**20)))
+        store.write_metadata(tombstones.CONFIRMED_KEY, bytes([1] * 256))
     async with memory_cluster(*stores, config=RepairConfig(version_at=version_at)) as cluster:
         original_unary, request_count = cluster[2].service.peer_service.unary, 0
 
@@ -887,22 +888,6 @@ async def test_misbehaving_replica_is_skipped_and_reported(
         assert updates[-1].state is RepairState.PARTIAL
         assert expected_text in updates[-1].skipped["n2:1"]
         assert cluster[0].rows() == cluster[1].rows() != cluster[2].rows()
-
-
-@pytest.mark.parametrize(("row_count", "claimed_version"), [(10, 2**20), (0, 2**62)], ids=["old rows", "future purge"])
-async def test_replica_without_a_history_rejects_a_harmful_purge_claim(row_count: int, claimed_version: int) -> None:
-    stores = make_stores(3, rows=0)
-    stores[0].apply(make_rows(row_count, version=2))
-    stores[1].apply(make_rows(5, version=3))
-    if row_count:
-        stores[1].write_metadata(
-            tombstones.REPAIRED_WATERMARK_KEY, tombstones.encode_versions(tombstones.uniform_versions(1))
-        )
-    stores[2].purge(tombstones.uniform_versions(claimed_version), 0)
-    async with memory_cluster(*stores, config=RepairConfig(version_at=version_at)) as cluster:
-        updates = await run_repair(cluster[0])
-        assert "purging" in updates[-1].message
-        assert cluster[0].rows() == cluster[1].rows()
 
 
 @pytest.mark.slow

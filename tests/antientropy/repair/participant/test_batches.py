@@ -16,6 +16,7 @@ from repair_peers import (
     encode_uniform_watermarks,
     make_confirm_request,
     make_row,
+    make_tombstone,
     make_validate_range,
     make_validate_request,
     send_raw_request,
@@ -23,6 +24,7 @@ from repair_peers import (
 
 from antientropy.core.merkle import EMPTY_ROOT, Root
 from antientropy.core.tokens import TokenRange
+from antientropy.core.tombstones import uniform_versions
 from antientropy.limits import RANGES_PER_REPAIR_MAX
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.repair.rpc.codec import decode_version, encode_version
@@ -45,10 +47,9 @@ async def peers() -> AsyncIterator[PeerNetwork]:
 
 
 def read_quarters(node: Node) -> list[tuple[int, ...]]:
-    """Return the write fence, the repaired and purge watermarks and the purge limit at the start of each quarter."""
-    store = node.service.watermarks["kv"]
-    stored = store.read()
-    columns = (stored.fence, stored.repaired, stored.purge_watermarks, store.get_purge_limits([FULL]))
+    """Return the write fence and the repaired and purge watermarks at the start of each quarter."""
+    stored = node.service.watermarks["kv"].read()
+    columns = (stored.fence, stored.repaired, stored.purge_watermarks)
     return [tuple(int(column[bucket]) for column in columns) for bucket in range(0, 256, 64)]
 
 
@@ -58,7 +59,7 @@ async def validate(peers: PeerNetwork, node: Node, *ranges: pb.ValidateRequest.R
 
 
 async def test_each_range_gets_its_own_outcome_and_only_agreed_ones_are_joined(peers: PeerNetwork) -> None:
-    remote = peers.add_node([make_row(number) for number in range(100)])
+    remote = peers.add_node([*map(make_row, range(100)), make_tombstone(100, AS_OF)])
     remote.ring.ring = [ReplicatedRange(part, REPLICAS, REPLICAS[0]) for part in QUARTERS[:3]]
     assert await validate(
         peers,
@@ -69,24 +70,25 @@ async def test_each_range_gets_its_own_outcome_and_only_agreed_ones_are_joined(p
         make_validate_range(remote.root(QUARTERS[3]), REPLICAS, QUARTERS[3]),
     ) == [Response.OUTCOME_EQUAL, Response.OUTCOME_UNEQUAL, Response.OUTCOME_DISPUTED, Response.OUTCOME_NOT_HELD]
     assert remote.service.session_count == 0
-    assert read_quarters(remote) == [(AS_OF, 0, 0, 0)] * 2 + [(0, 0, 0, 0)] * 2
+    assert read_quarters(remote) == [(AS_OF, 0, 0)] * 2 + [(0, 0, 0)] * 2
     await send_raw_request(
         peers, remote, "Confirm", make_confirm_request(*QUARTERS[::2], purge_version=encode_version(7))
     )
-    assert read_quarters(remote) == [(AS_OF, AS_OF, 0, 7), (AS_OF, 0, 0, 0), (0, 0, 0, 0), (0, 0, 0, 0)]
+    assert read_quarters(remote) == [(AS_OF, AS_OF, 7), (AS_OF, 0, 0), (0, 0, 0), (0, 0, 0)]
 
 
-async def test_repair_of_equal_replicas_fits_in_150_bytes_and_reports_the_previous_repair(peers: PeerNetwork) -> None:
+async def test_repair_of_equal_replicas_fits_in_170_bytes_and_reports_the_previous_repair(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(number) for number in range(200)])
+    remote.store.purge(uniform_versions(AS_OF - 2**40), 0)
     watermarks, client = encode_uniform_watermarks(AS_OF - 2**40), peers.make_client(remote)
     entry = make_validate_range(remote.root(), REPLICAS, purge_watermarks=watermarks)
     for repair, expected in ((2**63, 0), (2**63 + 1, AS_OF)):
         peers.statistics.find_bytes = 0
         [result] = (await client.validate(make_validate_request(entry, as_of=AS_OF, repair=repair))).ranges
-        assert (result.outcome, decode_version(result.repaired_version)) == (Response.OUTCOME_EQUAL, expected)
-        fields = {"purge_version": result.repaired_version, "purge_watermarks": watermarks}
+        assert (result.outcome, decode_version(result.confirmed_version)) == (Response.OUTCOME_EQUAL, expected)
+        fields = {"purge_version": result.confirmed_version, "purge_watermarks": watermarks}
         await client.confirm(make_confirm_request(FULL, repair=repair, **fields))
-        assert peers.statistics.find_bytes <= 150
+        assert peers.statistics.find_bytes <= 170
 
 
 async def test_coordinator_that_is_not_a_replica_changes_nothing(peers: PeerNetwork) -> None:
@@ -94,14 +96,14 @@ async def test_coordinator_that_is_not_a_replica_changes_nothing(peers: PeerNetw
     entry = make_validate_range(EMPTY_ROOT, REPLICAS)
     assert await validate(peers, remote, entry, coordinator="127.0.0.1:6666") == [Response.OUTCOME_DISPUTED]
     await send_raw_request(peers, remote, "Confirm", make_confirm_request(FULL, purge_version=encode_version(AS_OF)))
-    assert read_quarters(remote) == [(0, 0, 0, 0)] * 4
+    assert read_quarters(remote) == [(0, 0, 0)] * 4
 
 
 async def test_range_without_all_replicas_is_compared_but_not_joined(peers: PeerNetwork) -> None:
     remote = peers.add_node()
     assert await validate(peers, remote, make_validate_range(EMPTY_ROOT)) == [Response.OUTCOME_EQUAL]
     await send_raw_request(peers, remote, "Confirm", make_confirm_request(FULL, purge_version=encode_version(AS_OF)))
-    assert read_quarters(remote) == [(0, 0, 0, 0)] * 4
+    assert read_quarters(remote) == [(0, 0, 0)] * 4
 
 
 async def test_leased_range_and_other_hash_scheme_are_never_equal(peers: PeerNetwork) -> None:
@@ -114,14 +116,13 @@ async def test_leased_range_and_other_hash_scheme_are_never_equal(peers: PeerNet
 
 
 async def test_confirmation_cannot_exceed_what_was_joined(peers: PeerNetwork) -> None:
-    remote = peers.add_node()
+    remote = peers.add_node([make_tombstone(1, AS_OF)])
     await validate(peers, remote, make_validate_range(EMPTY_ROOT, REPLICAS, QUARTERS[0]))
-    excessive: dict[str, Any] = {"purge_version": b"\xff" * 8, "purge_watermarks": b"\xff" * 9}
-    for request in (make_confirm_request(QUARTERS[0], repair=2, **excessive), make_confirm_request(FULL, **excessive)):
+    for request in (make_confirm_request(FULL, repair=2), make_confirm_request(FULL, purge_watermarks=b"\xff" * 9)):
         await send_raw_request(peers, remote, "Confirm", request)
-        assert read_quarters(remote) == [(AS_OF, 0, 0, 0)] + [(0, 0, 0, 0)] * 3
-    await send_raw_request(peers, remote, "Confirm", make_confirm_request(QUARTERS[0], **excessive))
-    assert read_quarters(remote) == [(AS_OF, AS_OF, 0, AS_OF)] + [(0, 0, 0, 0)] * 3
+        assert read_quarters(remote) == [(AS_OF, 0, 0)] + [(0, 0, 0)] * 3
+    await send_raw_request(peers, remote, "Confirm", make_confirm_request(FULL, purge_version=b"\xff" * 8))
+    assert read_quarters(remote) == [(AS_OF, AS_OF, AS_OF)] + [(0, 0, 0)] * 3
 
 
 def make_hostile_validate(root: Root = EMPTY_ROOT, **fields: Any) -> pb.ValidateRequest:
@@ -176,4 +177,4 @@ async def test_hostile_request_is_rejected_before_any_part_is_applied(
     with pytest.raises(CallError, match=match) as caught:
         await send_raw_request(peers, remote, hostile_request.DESCRIPTOR.name.removesuffix("Request"), hostile_request)
     assert caught.value.code is (grpc.StatusCode.NOT_FOUND if "served" in match else grpc.StatusCode.INVALID_ARGUMENT)
-    assert read_quarters(remote) == [(AS_OF, 0, 0, 0)] + [(0, 0, 0, 0)] * 3
+    assert read_quarters(remote) == [(AS_OF, 0, 0)] + [(0, 0, 0)] * 3

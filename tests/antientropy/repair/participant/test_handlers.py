@@ -20,6 +20,7 @@ from repair_peers import (
     make_compare_request,
     make_row,
     make_tombstone,
+    make_validate_range,
     make_validate_request,
     send_raw_request,
     sort_by_token,
@@ -77,14 +78,20 @@ async def expect_rejection(comparison: Awaitable[CompareResult]) -> Rejection:
     return rejection
 
 
+def purged_up_to(version: int) -> tombstones.Watermarks:
+    versions = tombstones.uniform_versions(version)
+    return tombstones.Watermarks(versions, versions, versions)
+
+
 # --- comparing roots ---
 
 
 async def test_equal_compare_with_all_optional_fields_fits_in_100_bytes(peers: PeerNetwork) -> None:
     rows = [make_row(number, make_version(30 * HOUR_SECONDS)) for number in range(2_000)]
     local, remote = peers.add_node(rows), peers.add_node(rows)
-    purge_watermarks = np.full(256, make_version(20 * HOUR_SECONDS), np.uint64)
-    assert (await peers.make_client(remote).compare(local.root(), purge_watermarks)).equal
+    watermarks = purged_up_to(make_version(20 * HOUR_SECONDS))
+    remote.store.purge(watermarks.purge_watermarks, 0)
+    assert (await peers.make_client(remote).compare(local.root(), watermarks)).equal
     assert peers.statistics.find_bytes <= 100
 
 
@@ -209,6 +216,8 @@ async def test_stopped_node_closes_sessions_and_stops_responding(peers: PeerNetw
 
 # --- hash epochs and watermarks ---
 
+REPAIRED = tombstones.Watermarks(tombstones.uniform_versions(9), tombstones.uniform_versions(9))
+
 
 async def test_replica_with_lower_epoch_rebuilds_its_index(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1), make_row(2)]), peers.add_node([make_row(1), make_row(3)])
@@ -277,13 +286,11 @@ async def test_tombstones_below_higher_purge_watermark_are_excluded(peers: PeerN
     local = peers.add_node(common)
     remote = peers.add_node([*common, *(make_tombstone(number, 5) for number in range(1_000, 1_020))])
     purge_watermarks = np.full(256, 9, np.uint64)
-    assert (
-        await peers.make_client(remote).compare(local.root(purge_watermarks=purge_watermarks), purge_watermarks)
-    ).equal
     remote.store.write_metadata(tombstones.REPAIRED_WATERMARK_KEY, tombstones.encode_versions(purge_watermarks))
-    remote.store.purge(purge_watermarks, 0)
-    response = await peers.make_client(remote).compare(replace(local.root(), count=1))
-    assert response.purge_watermarks.tolist() == [9] * 256
+    assert (await peers.make_client(remote).compare(local.root(), purged_up_to(9))).equal
+    response = await peers.make_client(remote).compare(replace(local.root(), count=1), REPAIRED)
+    assert response.watermarks is not None
+    assert response.watermarks.purge_watermarks.tolist() == [9] * 256
     assert response.root_count == 100
 
 
@@ -300,8 +307,9 @@ async def test_reported_purge_watermarks_cover_purge_just_before_snapshot(
         return open_snapshot(*arguments)
 
     monkeypatch.setattr(remote.replica, "snapshot", purge_then_snapshot)
-    response = await peers.make_client(remote).compare(EMPTY_ROOT)
-    assert response.purge_watermarks.tolist() == purge_watermarks.tolist()
+    response = await peers.make_client(remote).compare(EMPTY_ROOT, REPAIRED)
+    assert response.watermarks is not None
+    assert response.watermarks.purge_watermarks.tolist() == purge_watermarks.tolist()
     assert response.root_count == 1
     assert remote.service.snapshot_count == 1
 
@@ -309,9 +317,8 @@ async def test_reported_purge_watermarks_cover_purge_just_before_snapshot(
 @pytest.mark.parametrize("seconds_ago", [-60.0, -1e9])
 async def test_watermark_in_the_future_is_rejected(peers: PeerNetwork, seconds_ago: float) -> None:
     remote = peers.add_node([make_row(1)])
-    purge_watermarks = np.full(256, make_version(seconds_ago), np.uint64)
     with pytest.raises(PeerError, match="future"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, purge_watermarks)
+        await peers.make_client(remote).compare(EMPTY_ROOT, purged_up_to(make_version(seconds_ago)))
     assert not remote.service.watermarks["kv"].read().fence.any()
     assert remote.service.session_count == 0
 
@@ -319,25 +326,36 @@ async def test_watermark_in_the_future_is_rejected(peers: PeerNetwork, seconds_a
 async def test_watermarks_are_rejected_without_version_at(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)], version_at=None)
     with pytest.raises(PeerError, match="version_at"):
-        await peers.make_client(remote).compare(EMPTY_ROOT, np.full(256, 5, np.uint64))
+        await peers.make_client(remote).compare(EMPTY_ROOT, purged_up_to(5))
     with pytest.raises(PeerError, match="version_at"):
         await peers.make_client(remote).validate(make_validate_request(as_of=5))
 
 
-async def test_stale_replica_is_rejected_with_recovery_advice(peers: PeerNetwork) -> None:
-    local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1), make_row(2)])
-    purge_watermarks = np.full(256, make_version(HOUR_SECONDS), np.uint64)
-    rejection = await expect_rejection(peers.make_client(remote).compare(local.root(), purge_watermarks))
-    assert rejection.kind is RejectionKind.STALE_REPLICA
-    assert "--force" in rejection.detail
-    assert remote.service.session_count == 0
-    client = peers.make_client(remote)
-    await client.compare(local.root(), purge_watermarks, forced=True)
+@pytest.mark.parametrize("is_participant_stale", [True, False])
+async def test_no_session_opens_with_a_stale_replica_unless_it_is_forced(
+    peers: PeerNetwork, is_participant_stale: bool
+) -> None:
+    remote, purged = peers.add_node([make_row(1)]), purged_up_to(make_version(HOUR_SECONDS))
+    if not is_participant_stale:
+        remote.store.purge(purged.purge_watermarks, 0)
+    watermarks = purged if is_participant_stale else REPAIRED
+    rejection = await expect_rejection(peers.make_client(remote).compare(EMPTY_ROOT, watermarks))
+    assert (rejection.kind, remote.service.session_count) == (RejectionKind.STALE_REPLICA, 0)
+    assert bool(remote.service.watermarks["kv"].take_stale_buckets()) is is_participant_stale
+    await peers.make_client(remote).compare(EMPTY_ROOT, watermarks, forced=True)
     assert remote.service.snapshot_count == 1
-    await client.close_session()
-    empty = peers.add_node()
-    await peers.make_client(empty).compare(local.root(), purge_watermarks)
-    assert empty.service.snapshot_count == 1
+
+
+@pytest.mark.parametrize("is_validated", [True, False])
+async def test_new_store_is_not_stale_if_it_is_called_before_its_service_has_started(
+    peers: PeerNetwork, is_validated: bool
+) -> None:
+    remote = peers.add_node()
+    remote.service.watermarks["kv"].is_initialized = False
+    client = peers.make_client(remote)
+    if is_validated:
+        assert (await client.validate(make_validate_request(make_validate_range(EMPTY_ROOT)))).watermarks.repaired
+    assert (await client.compare(EMPTY_ROOT, purged_up_to(make_version(20 * HOUR_SECONDS)))).equal
 
 
 async def test_corrupt_watermark_is_reported(peers: PeerNetwork) -> None:

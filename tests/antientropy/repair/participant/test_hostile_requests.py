@@ -49,9 +49,20 @@ SESSION = 77
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, owner="o" * 300), "endpoint"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=bytes(3)), "watermarks"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=b"\x08" + bytes(9)), "truncated"),
-        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, purge_watermarks=b"\xff" * 9), "future"),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, watermarks=pb.Watermarks(purged=bytes(3))), "watermarks"),
+        (
+            "Compare",
+            make_compare_request(EMPTY_ROOT, SESSION, watermarks=pb.Watermarks(repaired=b"\x08" + bytes(9))),
+            "truncated",
+        ),
+        ("Compare", make_compare_request(EMPTY_ROOT, SESSION, watermarks=pb.Watermarks(purged=b"\xff" * 9)), "exceeds"),
+        (
+            "Compare",
+            make_compare_request(
+                EMPTY_ROOT, SESSION, watermarks=pb.Watermarks(repaired=b"\xff" * 9, purged=b"\xff" * 9)
+            ),
+            "future",
+        ),
         ("Locate", pb.LocateRequest(session=SESSION), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\x07"), "truncated"),
         ("Locate", pb.LocateRequest(session=SESSION, body=b"\xff" * 50), "INVALID"),
