@@ -202,6 +202,11 @@ class Coordinator:
         partition: int = 0
         after_key: bytes | None = None
         while partition < PARTITIONS:
+            roster, local_id = self._ring.roster, self._ring.host_id
+            is_held = local_id in roster.owners[partition] or local_id in roster.views[partition].complete
+            if local and not is_held:
+                partition, after_key = partition + 1, None
+                continue
             try:
                 rows, partition, after_key = await self._scan_page(partition, after_key, local=local)
             except TimeoutError as error:

@@ -22,7 +22,7 @@ from antientropy.cluster import codec
 from antientropy.cluster.ring import DIGEST_KEY, GONE_STATUSES, Ring
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.quorum import count_majority
-from antientropy.core.roster import Member, PartitionState, Roster
+from antientropy.core.roster import Member, PartitionState, Roster, find_replaced_members, take_over_placement
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
 from antientropy.errors import PeerMessageError
@@ -241,6 +241,9 @@ class RosterExchange:
         ring, gossiper = self._ring, self._gossiper
         views = gossiper.members()
         await ring.update_member(lambda roster: replace(roster.members[ring.host_id], generation=gossiper.generation))
+        # A node that has lost its whole disk returns under a new host ID. Its old entry would block handoffs for good.
+        if not gossiper.has_run_before:
+            await ring.update_member(lambda roster: take_over_placement(roster, ring.host_id))
         if (removals := self._find_removals(views)).removed:
             await ring.merge(removals)
         peers = [
@@ -287,15 +290,19 @@ class RosterExchange:
         in the roster, until it has returned and handed its partitions off, or until an operator forces its removal.
         """
         ring, removals = self._ring, Roster()
+        gone = [(member.host_id, member.last_generation) for member in find_replaced_members(ring.roster)]
         for view in views:
-            gone = [(view.host_id or "", view.generation)] if view.status in GONE_STATUSES else []
-            for host_id, generation in [*gone, *(view.replaces if view.confirmed else ())]:
-                member = ring.roster.members.get(host_id)
-                if member is None or host_id == ring.host_id or member.joined > generation:
-                    continue
-                roster = ring.roster.merge(removals)
-                if host_id in roster.members and not roster.find_endangered_partitions(host_id):
-                    removals = removals.merge(Roster(removed={host_id: generation}))
+            if view.status in GONE_STATUSES:
+                gone.append((view.host_id or "", view.generation))
+            if view.confirmed:
+                gone += view.replaces
+        for host_id, generation in gone:
+            member = ring.roster.members.get(host_id)
+            if member is None or host_id == ring.host_id or member.joined > generation:
+                continue
+            roster = ring.roster.merge(removals)
+            if host_id in roster.members and not roster.find_endangered_partitions(host_id):
+                removals = removals.merge(Roster(removed={host_id: generation}))
         return removals
 
     async def _publish(self) -> None:

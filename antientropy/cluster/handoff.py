@@ -140,6 +140,7 @@ class Handoff:
         self._executor = executor
         self._interval_seconds = interval_seconds
         self._may_catch_up = may_catch_up
+        self._member_count = 0
         self._stale_partitions: set[int] = set()
         self._last_syncs = [_Sync(-math.inf, -1)] * PARTITIONS
         """The last repair since the start that gave each partition every acknowledged row."""
@@ -253,11 +254,19 @@ class Handoff:
         """
         ring = self._ring
         self._sample_rate()
+        self._catch_up_after_removal()
         await self._give_up_stale_partitions()
         await ring.set_states(self._find_due_transitions)
         await ring.update_member(self._adopt_factor)
         await self._enroll()
         await self.drop_released()
+
+    def _catch_up_after_removal(self) -> None:
+        """Catch up if a member is gone and none can take its place. Some writes would otherwise keep a single copy."""
+        roster = self._ring.roster
+        if len(roster.members) < min(self._member_count, roster.replication_factor):
+            self._exchange.record_missed_write(self._ring.host_id)
+        self._member_count = len(roster.members)
 
     def _find_due_transitions(self, roster: Roster) -> dict[int, PartitionState]:
         """Return the transitions that placement requires, except those that are cheaper if they wait for others."""

@@ -438,7 +438,8 @@ class ShardedNode:
         """Read all rows of the cluster. Each is read as by :meth:`get`, but they are not from the same point in time.
 
         Args:
-            local: Read only this node's copies, which may lack recent writes. The node must hold all partitions.
+            local: Read only this node's copies, which may lack recent writes. Partitions that it does not own
+                are skipped.
             tombstones: Also yield the markers of deleted rows that have not been purged yet.
 
         Yields:

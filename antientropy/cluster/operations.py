@@ -137,6 +137,7 @@ class Operations:
             if is_known and self._handoff.status().is_idle:
                 if self._application is not None:
                     await self._application.stop_serving("leaving")
+                self._gossiper.set_health(serving=False, reason="leaving")
                 with suppress(DeliveryError):  # The node has left nevertheless, and the gossiper has logged the error.
                     self.leave_report = await self._gossiper.leave()
                 self.has_left = True

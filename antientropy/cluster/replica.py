@@ -69,6 +69,7 @@ class LocalReplica:
         self._store = store
         self._executor = executor
         self._metrics = metrics
+        metrics.increment("antientropy_commit_failures_total", 0)  # An alert on its increase would miss the first one.
         self._commits = Batcher(self._commit, size_of=lambda write: write.size_bytes)
         self._is_closed = False
         self._log_limiter = LogLimiter()

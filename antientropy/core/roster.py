@@ -295,6 +295,32 @@ def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Rost
     return merged.with_member(replace(local, sequence=local.sequence + 1)), True
 
 
+def take_over_placement(roster: Roster, host_id: str) -> Member:
+    """Return the entry of the new node ``host_id`` as the replacement of the last member at its address, if any."""
+    local = roster.members[host_id]
+    earlier = [
+        member
+        for member in roster.members.values()
+        if member.endpoint == local.endpoint and member.last_generation < local.joined
+    ]
+    if local.placement_key or not earlier:
+        return local
+    last = max(earlier, key=lambda member: member.last_generation)
+    return replace(local, placement_key=last.placement_key or last.host_id)
+
+
+def find_replaced_members(roster: Roster) -> list[Member]:
+    """Return the members that have not run since another one joined with their placement key."""
+    successors = [member for member in roster.members.values() if member.placement_key]
+    return [
+        member
+        for member in roster.members.values()
+        for successor in successors
+        if successor.placement_key == (member.placement_key or member.host_id)
+        and member.last_generation < successor.joined
+    ]
+
+
 def follow_placement(roster: Roster, host_id: str) -> dict[int, PartitionState]:
     """Return the transitions that the member ``host_id`` makes without consulting a peer."""
     transitions = {}

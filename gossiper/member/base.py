@@ -122,6 +122,11 @@ class GossiperBase:
         return self._runner.startup_result.previous_generation
 
     @property
+    def has_run_before(self) -> bool:
+        """True if the data directory or a peer remembers an earlier run of this node's host id."""
+        return self._runner.startup_result.has_run_before
+
+    @property
     def previous_values(self) -> Mapping[str, str]:
         """The values that this node published during its previous run, if other members still remember them."""
         return self._runner.startup_result.previous_values

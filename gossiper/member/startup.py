@@ -43,6 +43,8 @@ class StartupResult:
     """The highest generation of the node's earlier runs, or 0 for a new node."""
     previous_values: Mapping[str, str]
     """The values that the node published during its previous run, as remembered by its peers."""
+    has_run_before: bool
+    """True if the data directory or a peer remembers an earlier run of this host id."""
 
 
 async def load_identity(config: GossipConfig, files: MemberFiles) -> HostIdentity:
@@ -143,7 +145,8 @@ async def prepare_start(
         engine.search.compute_alone_seconds(has_seed_sources=has_seed_sources),
     )
     previous_generation = _find_previous_generation(identity, inheritance, generation)
-    return request, StartupResult(identity.host_id, previous_generation, inheritance.previous_values)
+    has_run_before = identity.generation is not None or bool(inheritance.host_id_generation)
+    return request, StartupResult(identity.host_id, previous_generation, inheritance.previous_values, has_run_before)
 
 
 def _choose_generation(
