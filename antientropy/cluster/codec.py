@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS
-from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster
+from antientropy.core.roster import HOLDING_STATES, Member, PartitionState, Roster, select_partitions
 from antientropy.core.rows import Row
 from antientropy.errors import PeerMessageError, RowRejectedError
 from antientropy.limits import REMOVED_MEMBERS_MAX, REPLICATION_FACTOR_MAX, RING_MEMBERS_MAX, ROWS_PER_OPERATION_MAX
@@ -29,8 +29,9 @@ _COPIED_FIELDS: Final = (
 )
 
 
-def encode_partitions(partitions: Iterable[int]) -> bytes:
-    """Encode distinct partitions as a little-endian bit mask without trailing zeros."""
+@lru_cache(maxsize=RING_MEMBERS_MAX)  # Most entries are the same in every roster that a member sends.
+def encode_partitions(partitions: frozenset[int]) -> bytes:
+    """Encode partitions as a little-endian bit mask without trailing zeros."""
     return sum(1 << partition for partition in partitions).to_bytes(PARTITIONS // 8, "little").rstrip(b"\0")
 
 
@@ -111,7 +112,7 @@ def _decode_member(entry: pb.Roster.Member) -> Member:
     if max(entry.joined, entry.generation, entry.sequence) > _COUNTER_MAX:
         raise PeerMessageError(f"invalid roster: the version of {entry.host_id} is out of range")
     sources = decode_partitions(entry.sources)
-    if any(states[partition] not in HOLDING_STATES for partition in sources):
+    if not sources.issubset(select_partitions(states, HOLDING_STATES)):
         raise PeerMessageError(f"invalid roster: {entry.host_id} is a source of a partition that it does not hold")
     fields = {name: getattr(entry, name) for name in _COPIED_FIELDS}
     return Member(partitions=states, sources=sources, **fields)

@@ -173,7 +173,7 @@ class RosterExchange:
             if ring.is_member_alive(host_id)
         }
         template = pb.ExchangeRosterRequest(
-            with_watermarks=with_watermarks, recreated=codec.encode_partitions(recreated)
+            with_watermarks=with_watermarks, recreated=codec.encode_partitions(frozenset(recreated))
         )
         return await self._exchange_all(peers, template)
 

@@ -36,6 +36,7 @@ from antientropy.core.roster import (
     find_pending_partitions,
     find_sponsors,
     follow_placement,
+    select_partitions,
 )
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_span
 from antientropy.errors import RepairError, StoreError
@@ -163,9 +164,8 @@ class Handoff:
     def status(self) -> HandoffStatus:
         """Return the progress of the handoff."""
         ring = self._ring
-        states = ring.member.partitions
-        owned = {partition for partition, owners in enumerate(ring.roster.owners) if ring.host_id in owners}
-        incoming = [partition for partition in owned if states[partition] != PartitionState.COMPLETE]
+        owned = ring.roster.owned_partitions[ring.host_id]
+        incoming = owned.difference(ring.member.find_partitions(PartitionState.COMPLETE))
         outgoing = {*ring.member.find_partitions(*LISTED_STATES), *self._releasing, *self._undropped} - owned
         rate, rows_pending = self._compute_rate(), self._service.copy_progress.rows_pending
         return HandoffStatus(
@@ -218,7 +218,7 @@ class Handoff:
             )
         involved = {*self._find_members(partitions), *(owner for part in partitions for owner in roster.owners[part])}
         live_members = ring.find_live_members()
-        if any(self._is_waiting_for_member(partition, live_members) for partition in partitions):
+        if involved - live_members and any(self._is_waiting_for_member(part, live_members) for part in partitions):
             down = ", ".join(sorted(roster.endpoints[host_id] for host_id in involved - live_members))
             return f"waiting for members that are down: {down}; start them, or use nodetool removenode"
         if self._exchange.blocker:
@@ -241,7 +241,7 @@ class Handoff:
         return {
             host_id
             for host_id, member in self._ring.roster.members.items()
-            if any(member.partitions[partition] in LISTED_STATES for partition in partitions)
+            if not select_partitions(member.partitions, LISTED_STATES).isdisjoint(partitions)
         }
 
     # --- partitions without rows ---
@@ -277,7 +277,7 @@ class Handoff:
         drainable = [partition for partition, state in transitions.items() if state == PartitionState.DRAINING]
         self._drainable_since = min(self._drainable_since, now) if drainable else math.inf
         writable = roster.members[host_id].find_partitions(*WRITABLE_STATES)
-        outgoing_count = sum(host_id not in roster.owners[partition] for partition in writable)
+        outgoing_count = len(set(writable) - roster.owned_partitions[host_id])
         deferred = set()
         if now - self._placed_at < _SETTLE_INTERVALS * self._interval_seconds:
             deferred |= {PartitionState.ENROLLING, PartitionState.DRAINING}
@@ -321,8 +321,8 @@ class Handoff:
             for partition in self._find_unchanged(counts):
                 if sponsors := find_sponsors(ring.roster, partition, entries):
                     groups.setdefault(tuple(sponsors), []).append(partition)
-                    await self._drop(partition)
             for group, partitions in groups.items():
+                await self._drop(partitions)
                 watermarks = [marks for host_id in group if (marks := replies[host_id].watermarks) is not None]
                 watermark_store = self._service.peer_service.watermarks[self._keyspace]
                 await in_thread(
@@ -344,14 +344,16 @@ class Handoff:
         """
         async with self._empty_lock:
             while self._undropped:
-                await self._drop(min(self._undropped))
+                await self._drop(sorted(self._undropped))
 
-    async def _drop(self, partition: int) -> None:
+    async def _drop(self, partitions: Sequence[int]) -> None:
         # No store has rows before the cluster is created. The creation opens all partitions without ``_empty_lock``,
         # so a slow drop that had started before it would remove the first writes.
-        if self._ring.roster.created_at and self._ring.member.partitions[partition] not in HOLDING_STATES:
-            self._rows_dropped += await in_thread(self._executor, self._store.drop_range, PARTITION_RANGES[partition])
-        self._undropped.discard(partition)
+        is_created, states = bool(self._ring.roster.created_at), self._ring.member.partitions
+        for first, last in _find_runs(part for part in partitions if is_created and states[part] not in HOLDING_STATES):
+            token_range = TokenRange(PARTITION_RANGES[first].first, PARTITION_RANGES[last].last)
+            self._rows_dropped += await in_thread(self._executor, self._store.drop_range, token_range)
+        self._undropped.difference_update(partitions)
 
     async def recreate(self, partitions: Sequence[int]) -> None:
         """Make those ``partitions`` that are lost available again, with the rows that their holders still have.
@@ -368,8 +370,7 @@ class Handoff:
         await ring.accept_loss(partitions)
         await self._exchange.exchange_with(self._find_members(partitions), recreated=partitions)
         async with self._empty_lock:
-            for partition in partitions:
-                await self._drop(partition)
+            await self._drop(partitions)
             await ring.set_states(find_transitions)
 
     # --- partitions with rows ---
@@ -550,3 +551,12 @@ class Handoff:
     async def _set_unchanged(self, counts: Mapping[int, int], state: PartitionState) -> None:
         """Give ``state`` to the partitions whose state has not changed since ``counts`` was read."""
         await self._ring.set_states(lambda _roster: dict.fromkeys(self._find_unchanged(counts), state))
+
+
+def _find_runs(partitions: Iterable[int]) -> list[tuple[int, int]]:
+    """Return the first and the last partition of each run of adjacent ``partitions``."""
+    runs: list[tuple[int, int]] = []
+    for partition in sorted(partitions):
+        first = runs.pop()[0] if runs and runs[-1][1] + 1 == partition else partition
+        runs.append((first, partition))
+    return runs

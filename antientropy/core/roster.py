@@ -63,12 +63,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Final
 
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners
 from antientropy.core.quorum import View
-from antientropy.limits import REMOVED_MEMBERS_MAX
+from antientropy.limits import REMOVED_MEMBERS_MAX, RING_MEMBERS_MAX
 
 #: The number of holders that must list a new one. With two, either of them may be removed immediately afterward.
 SPONSORS: Final = 2
@@ -93,6 +93,12 @@ class PartitionState(IntEnum):
 HOLDING_STATES: Final = frozenset({PartitionState.FILLING, PartitionState.COMPLETE, PartitionState.DRAINING})
 WRITABLE_STATES: Final = frozenset({PartitionState.FILLING, PartitionState.COMPLETE})
 LISTED_STATES: Final = HOLDING_STATES | {PartitionState.ENROLLING}
+
+
+@lru_cache(maxsize=RING_MEMBERS_MAX)  # Every task of a node asks in every gossip interval, and states change rarely.
+def select_partitions(partitions: bytes, states: frozenset[PartitionState]) -> frozenset[int]:
+    """Return the partitions whose entry in ``partitions`` is one of ``states``."""
+    return frozenset(partition for partition, state in enumerate(partitions) if state in states)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +140,7 @@ class Member:
 
     def find_partitions(self, *states: PartitionState) -> list[int]:
         """Return the partitions that are in one of ``states``, in ascending order."""
-        return [partition for partition, state in enumerate(self.partitions) if state in states]
+        return sorted(select_partitions(self.partitions, frozenset(states)))
 
     def with_states(self, states: Mapping[int, PartitionState]) -> Member:
         """Return a copy in which the given partitions have new states."""
@@ -218,6 +224,14 @@ class Roster:
             for member in self.staying_members
         )
         return assign_owners(candidates, max(self.factors))
+
+    @cached_property
+    def owned_partitions(self) -> Mapping[str, frozenset[int]]:
+        """The partitions that each member owns."""
+        return {
+            host_id: frozenset([partition for partition, owners in enumerate(self.owners) if host_id in owners])
+            for host_id in self.members
+        }
 
     @cached_property
     def views(self) -> tuple[View, ...]:
@@ -324,8 +338,12 @@ def find_replaced_members(roster: Roster) -> list[Member]:
 def follow_placement(roster: Roster, host_id: str) -> dict[int, PartitionState]:
     """Return the transitions that the member ``host_id`` makes without consulting a peer."""
     transitions = {}
-    for partition, state in enumerate(roster.members[host_id].partitions):
-        if host_id not in roster.owners[partition]:
+    states, owned = roster.members[host_id].partitions, roster.owned_partitions[host_id]
+    missing = owned - select_partitions(states, WRITABLE_STATES)
+    surplus = select_partitions(states, LISTED_STATES) - owned
+    for partition in sorted(missing | surplus):
+        state = states[partition]
+        if partition not in owned:
             if state == PartitionState.ENROLLING:
                 transitions[partition] = PartitionState.NONE
             elif state in WRITABLE_STATES and roster.are_owners_complete(partition):
@@ -355,13 +373,10 @@ def find_sponsors(roster: Roster, partition: int, replies: Iterable[Member]) -> 
 
 def find_pending_partitions(roster: Roster, host_id: str) -> list[int]:
     """Return the partitions that the member ``host_id`` must repair in order to complete or to release them."""
-    lost = set(roster.find_lost_partitions())
-    return [
-        partition
-        for partition, state in enumerate(roster.members[host_id].partitions)
-        if (state == PartitionState.FILLING and host_id in roster.owners[partition] and partition not in lost)
-        or (state == PartitionState.DRAINING and roster.are_owners_complete(partition))
-    ]
+    member = roster.members[host_id]
+    filling = roster.owned_partitions[host_id].intersection(member.find_partitions(PartitionState.FILLING))
+    draining = filter(roster.are_owners_complete, member.find_partitions(PartitionState.DRAINING))
+    return sorted(filling.difference(roster.find_lost_partitions()).union(draining))
 
 
 def choose_participants(roster: Roster, host_id: str, partition: int, available: Collection[str]) -> set[str]:
@@ -408,8 +423,7 @@ def can_complete(before: Roster, partition: int, participants: Collection[str], 
 def can_adopt_factor(roster: Roster, host_id: str, repaired: Collection[int]) -> bool:
     """Return True if the member ``host_id`` is ready for the cluster's factor, having ``repaired`` since the change."""
     member = roster.members[host_id]
-    owned = [partition for partition, owners in enumerate(roster.owners) if host_id in owners]
-    complete = member.find_partitions(PartitionState.COMPLETE)
+    owned, complete = roster.owned_partitions[host_id], member.find_partitions(PartitionState.COMPLETE)
     return set(complete).issubset(repaired) and all(map(roster.are_owners_complete, [*owned, *complete]))
 
 

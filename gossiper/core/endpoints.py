@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 #: The longest host name that DNS allows (RFC 1035), plus brackets, a colon and a port.
@@ -127,6 +128,7 @@ def expand_port_range(text: str) -> tuple[str, ...]:
     return tuple(format_endpoint(host, number) for number in range(port, last_port + 1))
 
 
+@lru_cache(maxsize=1_024)  # Every lookup of a member checks its argument, and parsing an address is slow.
 def canonical_endpoint(text: str) -> str:
     """Return the canonical form of the endpoint ``text``.
 

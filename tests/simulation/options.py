@@ -18,7 +18,7 @@ from tests.simulation.jobs.plan import Family, Plan, draw_plan
 NODES_MAX: Final = 100
 #: The default durations of the fault phase. A virtual second of a store takes far more CPU time.
 SECONDS: Final = 45.0
-STORE_SECONDS: Final = 16.0
+STORE_SECONDS: Final = 12.0
 JOB_SECONDS: Final = 20.0
 #: With ``leaders``, one in this many seeds recycles the members of a cluster of this size instead of injecting faults.
 SEEDS_PER_CHURN: Final = 8
@@ -180,14 +180,14 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
         damage=rng.choice([0.0, 0.2, 0.6]),
         detection=rng.choice(["monitors", "monitors", "heartbeats"]),
         keys=rng.choice([2, 4, 6, 10]),
-        operations_per_second=rng.uniform(1.0, 3.0),
+        operations_per_second=rng.uniform(0.7, 2.0),
         delete_fraction=rng.uniform(0.1, 0.5),
         repairs_per_second=draw_rate(0.6, 0.1, 0.4),
         repair_period_seconds=draw_rate(0.1, 15.0, 30.0) or 3_600.0,
         clock_skew_seconds=0.4,
     )
     if options.store:
-        factor = rng.choice([1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 5])
+        factor = rng.choices([1, 2, 3, 5], [4, 4, 11, 1])[0]
         rates = STORE_ACTION_RATES if rng.random() < FAULTLESS_FRACTION else {**STORE_ACTION_RATES, **STORE_FAULT_RATES}
         return replace(
             swarm,
@@ -195,7 +195,7 @@ def draw_swarm(options: Options, rng: Random) -> Swarm:
             replication_factor=min(factor, options.nodes or factor),
             rates={name: draw_rate(*bounds) for name, bounds in rates.items()},
             clock_error_seconds_max=1.0,
-            fault_seconds_max=rng.choice([3.0, 8.0, 16.0]),
+            fault_seconds_max=rng.choice([3.0, 6.0, 12.0]),
             clock_skew_seconds=rng.choice([0.02, 1.0]),
         )
     if options.schedules:

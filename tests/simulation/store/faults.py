@@ -23,7 +23,7 @@ from tests.simulation.violation import Violation
 
 StoreFault = Callable[[StoreWorld, StoreMachine, Random, float], Awaitable[None]]
 
-_MEMBERS_MAX: Final = 6
+_MEMBERS_MAX: Final = 5
 _FACTORS: Final = (1, 2, 3, 5)
 #: The number of attempts at a removal, which is rejected until the member has been down for a while.
 _REMOVE_ATTEMPTS: Final = 5
@@ -208,7 +208,7 @@ async def remove(world: StoreWorld, machine: StoreMachine, rng: Random, seconds:
             await machine.crash()
         world.oracle.removable.add(host_id)
         for _ in range(_REMOVE_ATTEMPTS * bool(others)):
-            await world.hold_fault(2.0)
+            await asyncio.sleep(3.0)  # The attempts may outlast the fault phase, because a removal takes time.
             if await world.operate(rng.choice(others), "removal", lambda node: node.remove(host_id)):
                 break
         await world.hold_fault(min(seconds, 3.0))

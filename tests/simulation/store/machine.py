@@ -80,6 +80,7 @@ class StoreMachine(Machine):
         """Create a sharded node without starting it."""
         gossiper = super().create_node(process)
         assert isinstance(gossiper, AsyncGossiper)
+        self.disk.awaited_keys = list(self.oracle.acknowledged)
         node = ShardedNode(
             gossiper,
             _SimulatedStore(self, process),

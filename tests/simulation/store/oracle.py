@@ -44,6 +44,8 @@ class Disk:
     """The highest version that the disk has ever had for each key."""
     roster: Roster = field(default_factory=Roster)
     """The roster that a node has last saved on this disk."""
+    awaited_keys: list[bytes] = field(default_factory=list)
+    """The keys that the node has owned ever since it started, until it is ready. It may take over others later."""
     is_lost: bool = False
     """True if the disk was wiped, overwritten or removed from the cluster. A removed one may still be in use."""
     is_backup: bool = False
@@ -130,6 +132,11 @@ class Oracle:
         if not (disk.is_lost or self.has_write(disk, key, disk.promised[key])):
             self._fail("incomplete_replica", f"{disk.name} {claim}, but lacks {key!r} version {disk.promised[key]}")
 
+    def check_ready(self, disk: Disk) -> None:
+        """Check a disk whose node has just reported that it is ready."""
+        while disk.awaited_keys:
+            self.check_complete(disk, disk.awaited_keys.pop(), "is ready")
+
     # -- changes to a disk -------------------------------------------------------------------------------------------
 
     def record_stored(self, disk: Disk, row: Row) -> None:
@@ -174,6 +181,8 @@ class Oracle:
         previous_member, previous_states = disk.member, {key: disk.get_state(key) for key in self.acknowledged}
         disk.roster = roster
         member = roster.members[disk.host_id]
+        if roster.created_at:
+            disk.awaited_keys = [key for key in disk.awaited_keys if disk.host_id in roster.owners[partition_of(key)]]
         for other in self._disks:
             if other.member is not None and not other.is_lost and roster.is_removed(other.member):
                 if other.host_id not in self.removable and any(other.member.partitions):

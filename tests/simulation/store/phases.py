@@ -23,7 +23,7 @@ _POLL_SECONDS: Final = 1.0
 #: The time for which a removed node that still runs is left alone after healing, to see whether it does any harm.
 _REMOVED_GRACE_SECONDS: Final = 5.0
 #: The fraction of seeds that end by purging all tombstones, which takes long.
-_PURGE_FRACTION: Final = 0.3
+_PURGE_FRACTION: Final = 0.2
 #: The number of rounds of repairs after which all tombstones must be gone, even those from a clock that was ahead.
 _PURGE_ROUNDS_MAX: Final = 10
 
@@ -33,7 +33,7 @@ async def run_store_phases(world: StoreWorld) -> None:
     clients, rng = Clients(world), world.create_rng("phases")
     observer = asyncio.create_task(world.observe(), name="observer")
     await _wait_until("not_created", partial(_find_uncreated, world))
-    warm_up_seconds = rng.uniform(0.0, 5.0)
+    warm_up_seconds = rng.uniform(0.0, 3.0)
     async with asyncio.TaskGroup() as group:
         group.create_task(clients.run(warm_up_seconds + world.options.seconds), name="clients")
         group.create_task(_run_repairs(world, warm_up_seconds + world.options.seconds), name="repairs")

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import sys
+import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from functools import cache
@@ -11,21 +14,25 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode, limits
+from antientropy.cluster.reporter import INITIAL_VALUES
 from antientropy.cluster.ring import PARTITION_RANGES
+from antientropy.core import placement
 from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
 from antientropy.errors import AntiEntropyError
 from gossiper import GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
-from tests.simulation.process import KilledError
+from tests.simulation.process import KilledError, get_current_process
 from tests.simulation.store.machine import StoreMachine, SynchronousReplica
 from tests.simulation.store.oracle import Disk, Oracle
 from tests.simulation.violation import Violation
 from tests.simulation.world import World
 
-#: In most seeds, this many adjacent partitions get the owners of the first of them, so that a repair has few ranges.
+#: In most seeds, this many adjacent partitions are placed as one, so that a repair has few ranges.
 _BLOCK_SIZE: Final = 64
 _EXACT_PLACEMENT_FRACTION: Final = 0.02
+#: The fraction of seeds in which gossip pushes the nodes' values. Rounds take fewer messages and leave staler views.
+_PUSH_FRACTION: Final = 0.05
 #: The number of failed starts after which a replacement joins as an ordinary new node.
 _REPLACE_ATTEMPTS: Final = 3
 #: The time after a fault within which the calls that it has disturbed reach their deadlines.
@@ -53,22 +60,32 @@ class StoreWorld(World):
         self._fault_count, self._faults_ended_at = 0, 0.0
         self._transition_waiters: list[asyncio.Future[Disk]] = []
         self._block_size = 1 if rng.random() < _EXACT_PLACEMENT_FRACTION else _BLOCK_SIZE
+        self._quiet_keys = () if rng.random() < _PUSH_FRACTION else tuple(INITIAL_VALUES)
         self._rack_count = rng.choice([1, 1, 2, 3])
         self._forget_seconds = rng.choice([15.0, 86_400.0])
 
     @contextmanager
     def patch_library(self) -> Iterator[None]:
-        """Shorten the library's delays to fit into a run, place blocks, and build indexes without threads."""
+        """Shorten the library's delays, place blocks, build indexes without threads, and check logs."""
 
         @cache
         def assign_blocks(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
-            owners = assign_owners(candidates, replication_factor)
-            return tuple(owners[partition - partition % self._block_size] for partition in range(PARTITIONS))
+            with patch.object(placement, "PARTITIONS", PARTITIONS // self._block_size):
+                owners = assign_owners.__wrapped__(candidates, replication_factor)
+            return tuple(owners[partition // self._block_size] for partition in range(PARTITIONS))
+
+        def check_log(_logger: logging.Logger, message: str, *_arguments: object, **options: Any) -> None:
+            """Report an exception that the library did not expect, and has only logged."""
+            process, error = get_current_process(), options.get("exc_info")
+            if error and process is not None and process.alive:
+                lines = traceback.format_exception(sys.exception() if error is True else error, limit=-6)
+                self.report(Violation("internal_error", f"{message}: {''.join(lines)}"))
 
         with (
             patch.multiple(limits, LEASE_SECONDS=9.0, LEASE_RENEWAL_SECONDS=3.0, LEASE_WAIT_SECONDS=10.0),
             # A stream that has lost a message stalls for this long, because the simulated network does not retransmit.
             patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0),
+            patch.object(logging.Logger, "error", check_log),
             patch("antientropy.core.roster.assign_owners", assign_blocks),
             patch("antientropy.repair.service.Replica", SynchronousReplica),
         ):
@@ -84,7 +101,8 @@ class StoreWorld(World):
         rng = self.create_rng(f"machine {number}")
         settings = {
             "cluster_name": "simulation",
-            "interval_seconds": 1.0,
+            "interval_seconds": 2.0,
+            "quiet_keys": self._quiet_keys,
             "join_timeout_seconds": 6.0,
             "forget_seconds": self._forget_seconds,
             "rack": f"rack{rng.randrange(self._rack_count)}",
@@ -208,19 +226,11 @@ class StoreWorld(World):
 
     async def observe(self) -> None:
         """Notice when the cluster has recovered, and check each node when it first reports that it is ready."""
-        # The keys that each node has owned ever since it started. Its health may lag behind a change of the owners.
-        owned_keys: dict[ShardedNode, list[bytes]] = {}
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             for machine in self.hosts:
-                if (node := machine.running) is None or not (keys := owned_keys.get(node, self.keys)):
-                    continue
-                if node.roster.created_at:
-                    keys = owned_keys[node] = [key for key in keys if machine.endpoint in node.replicas(key)]
-                if not node.gossiper.not_ready_reason():
-                    for key in keys:
-                        self.oracle.check_complete(machine.disk, key, "is ready")
-                    owned_keys[node] = []
+                if machine.disk.awaited_keys and machine.member and not machine.member.not_ready_reason():
+                    self.oracle.check_ready(machine.disk)
             if self.healthy_since is None and self._has_recovered():
                 self.log("all nodes are up and connected")
                 self.healthy_since = asyncio.get_running_loop().time()
