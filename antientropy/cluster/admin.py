@@ -59,6 +59,7 @@ class AdministeredNode(Protocol):
     async def cleanup(self) -> int: ...
     async def remove(self, host_id: str, *, force: bool = False) -> None: ...
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int: ...
+    async def set_replication_factor(self, factor: int) -> None: ...
 
     # ruff: enable[D102]
 
@@ -152,6 +153,18 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
             lost_count = len(self._node.roster.find_lost_partitions())
             return pb.RecreatePartitionsResponse(recreated_count=count, lost_count=lost_count)
 
+    async def SetReplicationFactor(  # noqa: N802
+        self, request: pb.SetReplicationFactorRequest, context: Context
+    ) -> pb.SetReplicationFactorResponse:
+        """Start to change the replication factor of the cluster."""
+        async with self._handle(context):
+            roster = self._node.roster
+            is_new = request.replication_factor != roster.replication_factor
+            # A change in progress must be accepted again while a member is down, so that an operator can follow it.
+            if is_new or not roster.is_changing_factor:
+                await self._node.set_replication_factor(request.replication_factor)
+            return pb.SetReplicationFactorResponse(changed=is_new)
+
     def _is_leaving(self) -> bool:
         return self._node.roster.members[self._node.gossiper.host_id].is_leaving
 
@@ -241,7 +254,7 @@ class ShardedRepairAdmin(RepairAdmin):
 
 def build_ring_overview(node: AdministeredNode) -> dict[str, object]:
     """Return JSON-compatible data about the partitions of each member for the status page."""
-    roster, handoff = node.roster, _describe_handoff(node)
+    roster, handoff = node.roster, node.status()
     members = []
     for member in _list_members(roster):
         description = _describe_member(node, member)
@@ -251,6 +264,7 @@ def build_ring_overview(node: AdministeredNode) -> dict[str, object]:
                 "rack": member.rack,
                 "alive": description.alive,
                 "state": pb.MemberState.Name(description.state).rpartition("_")[2].lower(),
+                "replication_factor": member.replication_factor,
                 "partitions": _classify_partitions(roster, member),
             }
         )
@@ -262,6 +276,8 @@ def build_ring_overview(node: AdministeredNode) -> dict[str, object]:
         "blocker": node.failure or handoff.blocker,
         "rows_streamed": handoff.rows_streamed,
         "rows_dropped": handoff.rows_dropped,
+        "rows_per_second": handoff.rows_per_second,
+        "remaining_seconds": handoff.remaining_seconds,
     }
 
 
@@ -344,4 +360,6 @@ def _describe_handoff(node: AdministeredNode) -> pb.Handoff:
         repair_ratio=0.0 if status.repair is None else status.repair.progress,
         waits_for=sorted(waits_for),
         unreceived_count=len(unreceived),
+        rows_per_second=status.rows_per_second,
+        remaining_seconds=status.remaining_seconds,
     )

@@ -1171,6 +1171,7 @@ class DescribeRingResponse(_message.Message):
     created: _builtins.bool
     """Whether the cluster has been created. Until then no partition exists, and `handoff.blocker` gives the reason."""
     replication_factor: _builtins.int
+    """The replication factor of the cluster. During a change, it is the new one."""
     host_id: _builtins.str
     """The host ID of the responding node."""
     failure: _builtins.str
@@ -1228,7 +1229,7 @@ class RingMember(_message.Message):
     alive: _builtins.bool
     state: Global___MemberState.ValueType
     replication_factor: _builtins.int
-    """The replication factor with which the member is configured."""
+    """The replication factor that the member has adopted. It differs from the cluster's only during a change."""
     owned_count: _builtins.int
     """The number of partitions that the member owns."""
     incoming_count: _builtins.int
@@ -1334,6 +1335,8 @@ class Handoff(_message.Message):
     REPAIR_RATIO_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     UNRECEIVED_COUNT_FIELD_NUMBER: _builtins.int
+    ROWS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    REMAINING_SECONDS_FIELD_NUMBER: _builtins.int
     owned_count: _builtins.int
     """The numbers of partitions, as in RingMember. A partition is outgoing until its rows have been dropped."""
     incoming_count: _builtins.int
@@ -1349,6 +1352,10 @@ class Handoff(_message.Message):
     """The fraction of that repair that is done, from 0 to 1."""
     unreceived_count: _builtins.int
     """The number of outgoing partitions that are not complete on all of their owners yet."""
+    rows_per_second: _builtins.float
+    """The recent rate of `rows_streamed`."""
+    remaining_seconds: _builtins.float
+    """The estimated time until the running copies from and to this node have finished. It is unset if that is not known."""
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The other owners that have yet to complete one of the outgoing partitions."""
@@ -1366,12 +1373,16 @@ class Handoff(_message.Message):
         repair_ratio: _builtins.float = ...,
         waits_for: _abc.Iterable[_builtins.str] | None = ...,
         unreceived_count: _builtins.int = ...,
+        rows_per_second: _builtins.float = ...,
+        remaining_seconds: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "remaining_seconds", b"remaining_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocker", b"blocker", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "repair_id", b"repair_id", "repair_ratio", b"repair_ratio", "rows_dropped", b"rows_dropped", "rows_streamed", b"rows_streamed", "unreceived_count", b"unreceived_count", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "blocker", b"blocker", "incoming_count", b"incoming_count", "outgoing_count", b"outgoing_count", "owned_count", b"owned_count", "remaining_seconds", b"remaining_seconds", "repair_id", b"repair_id", "repair_ratio", b"repair_ratio", "rows_dropped", b"rows_dropped", "rows_per_second", b"rows_per_second", "rows_streamed", b"rows_streamed", "unreceived_count", b"unreceived_count", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__remaining_seconds: _TypeAlias = _typing.Literal["remaining_seconds"]  # noqa: Y015
+    _WhichOneofArgType__remaining_seconds: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remaining_seconds) -> _WhichOneofReturnType__remaining_seconds | None: ...
 
 Global___Handoff: _TypeAlias = Handoff  # noqa: Y015
 
@@ -1473,9 +1484,7 @@ class DecommissionRequest(_message.Message):
 
     FORCE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """Leave even if fewer nodes than the replication factor remain, or the application objects. The rows are still
-    handed off.
-    """
+    """Leave even if fewer nodes than the replication factor remain. The rows are still handed off."""
     def __init__(
         self,
         *,
@@ -1591,3 +1600,43 @@ class RecreatePartitionsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecreatePartitionsResponse: _TypeAlias = RecreatePartitionsResponse  # noqa: Y015
+
+@_typing.final
+class SetReplicationFactorRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    replication_factor: _builtins.int
+    """The new number of copies of each row, which must not exceed the number of nodes."""
+    def __init__(
+        self,
+        *,
+        replication_factor: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replication_factor", b"replication_factor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetReplicationFactorRequest: _TypeAlias = SetReplicationFactorRequest  # noqa: Y015
+
+@_typing.final
+class SetReplicationFactorResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False if the cluster already had this replication factor, or was already changing to it."""
+    def __init__(
+        self,
+        *,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetReplicationFactorResponse: _TypeAlias = SetReplicationFactorResponse  # noqa: Y015

@@ -535,6 +535,11 @@ class RingAdminServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.FromString,
                 _registered_method=True)
+        self.SetReplicationFactor = channel.unary_unary(
+                '/antientropy.v1.RingAdminService/SetReplicationFactor',
+                request_serializer=antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorResponse.FromString,
+                _registered_method=True)
 
 
 class RingAdminServiceServicer(object):
@@ -584,6 +589,14 @@ class RingAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetReplicationFactor(self, request, context):
+        """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
+        member has adopted it. Repeating the call has no effect.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RingAdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -616,6 +629,11 @@ def add_RingAdminServiceServicer_to_server(servicer, server):
                     servicer.RecreatePartitions,
                     request_deserializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.SerializeToString,
+            ),
+            'SetReplicationFactor': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetReplicationFactor,
+                    request_deserializer=antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -781,6 +799,33 @@ class RingAdminService(object):
             '/antientropy.v1.RingAdminService/RecreatePartitions',
             antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsRequest.SerializeToString,
             antientropy_dot_v1_dot_admin__pb2.RecreatePartitionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetReplicationFactor(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RingAdminService/SetReplicationFactor',
+            antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorRequest.SerializeToString,
+            antientropy_dot_v1_dot_admin__pb2.SetReplicationFactorResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -190,6 +190,10 @@ class RingAdminServiceStub:
     """Waits until this node has handed off and dropped every partition that it does not own."""
     RecreatePartitions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]
     """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+    SetReplicationFactor: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetReplicationFactorRequest, _admin_pb2.SetReplicationFactorResponse]
+    """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
+    member has adopted it. Repeating the call has no effect.
+    """
 
 @_typing.type_check_only
 class RingAdminServiceAsyncStub(RingAdminServiceStub):
@@ -210,6 +214,10 @@ class RingAdminServiceAsyncStub(RingAdminServiceStub):
     """Waits until this node has handed off and dropped every partition that it does not own."""
     RecreatePartitions: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecreatePartitionsRequest, _admin_pb2.RecreatePartitionsResponse]  # type: ignore[assignment]
     """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+    SetReplicationFactor: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetReplicationFactorRequest, _admin_pb2.SetReplicationFactorResponse]  # type: ignore[assignment]
+    """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
+    member has adopted it. Repeating the call has no effect.
+    """
 
 class RingAdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Only the nodes of a sharded cluster have this service. Dead members are removed with GossipAdminService.Remove."""
@@ -263,5 +271,15 @@ class RingAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RecreatePartitionsResponse, _abc.Awaitable[_admin_pb2.RecreatePartitionsResponse]]:
         """Accepts the loss of partitions that have no replica left, and makes them available again without rows."""
+
+    @_abc_1.abstractmethod
+    def SetReplicationFactor(
+        self,
+        request: _admin_pb2.SetReplicationFactorRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetReplicationFactorResponse, _abc.Awaitable[_admin_pb2.SetReplicationFactorResponse]]:
+        """Starts to change the replication factor of the cluster. The change is over when DescribeRing reports that every
+        member has adopted it. Repeating the call has no effect.
+        """
 
 def add_RingAdminServiceServicer_to_server(servicer: RingAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -184,7 +184,7 @@ def _format_phi(view: PhiView) -> str:
     "nodetool failuredetector", "nodetool failuredetector --output json | jq '.endpoints[] | {endpoint, phi}'"
 )
 def failuredetector(options: Options) -> None:
-    """Show the suspicion level (phi) of every other endpoint.
+    """Show the suspicion level (phi) of every peer.
 
     An endpoint is suspected when its phi exceeds the threshold (8 by default). A node normally watches only one
     endpoint. For the others, it shows the verdict of their monitors instead of a phi. Use 'nodetool why' to investigate

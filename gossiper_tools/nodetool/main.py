@@ -49,7 +49,7 @@ Examples:
 """
 
 
-#: Commands that take a node out of service, and are therefore never suggested as the correction of a typo.
+#: Commands that take a node out of service or give up rows, and are never suggested as the correction of a typo.
 _DISRUPTIVE_COMMANDS: Final = (
     "disablegossip",
     "decommission",
@@ -57,6 +57,7 @@ _DISRUPTIVE_COMMANDS: Final = (
     "removenode",
     "assassinate",
     "recreate",
+    "setreplicationfactor",
 )
 
 
@@ -110,6 +111,7 @@ for _command in (
     user_events.event,
     topology.decommission,
     topology.cleanup,
+    topology.setreplicationfactor,
     topology.recreate,
     topology.drain,
     topology.removenode,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from itertools import groupby
@@ -20,7 +21,7 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
     to_single_line,
 )
-from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_percent
+from gossiper_tools.nodetool.repair_report import SHORT_ID_LENGTH, format_percent, format_rough_duration
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
@@ -58,6 +59,25 @@ def _is_complete(replica: PartitionReplica) -> bool:
     return get_enum_name(replica, "state") == "complete"
 
 
+def list_unadopted_members(view: DescribeRingResponse) -> list[str]:
+    """Return the endpoints of the members that have yet to adopt the replication factor, which is then changing."""
+    endpoints = (member.endpoint for member in view.members if member.replication_factor != view.replication_factor)
+    return sorted(endpoints, key=address_sort_key)
+
+
+def format_adoption(view: DescribeRingResponse) -> str:
+    """Format the number of members that have adopted the replication factor."""
+    adopted_count = len(view.members) - len(list_unadopted_members(view))
+    return f"adopted by {adopted_count} of {format_count(len(view.members), 'member')}"
+
+
+def format_replication_factor(view: DescribeRingResponse) -> str:
+    """Format the replication factor, with the progress of its change if there is one."""
+    if list_unadopted_members(view):
+        return f"changing to {view.replication_factor} ({format_adoption(view)})"
+    return str(view.replication_factor)
+
+
 def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
     """Return the conditions of a sharded cluster that need an operator's attention."""
     warnings = [f"the queried node has stopped working: {to_single_line(view.failure)}"] if view.failure else []
@@ -81,8 +101,6 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
             f"the replication factor is {view.replication_factor}, but each partition has only "
             f"{format_count(len(staying), 'owner')}"
         )
-    if lower := sorted(member.endpoint for member in staying if member.replication_factor != view.replication_factor):
-        warnings.append(f"a lower replication factor is configured on {format_endpoints(lower)}; the highest applies")
     # The blocker would repeat the warning about lost partitions.
     if view.handoff.blocker and not (lost and "recreate" in view.handoff.blocker):
         warnings.append(f"the handoff of the queried node is blocked: {to_single_line(view.handoff.blocker)}")
@@ -94,6 +112,7 @@ def ring_state_to_json(view: DescribeRingResponse) -> dict[str, Any]:
     return {
         "created": view.created,
         "replication_factor": view.replication_factor,
+        "changing_replication_factor": bool(list_unadopted_members(view)),
         "lost_partitions": [entry.partition for entry in view.partitions if entry.lost],
         "warnings": list_ring_warnings(view),
     }
@@ -103,10 +122,30 @@ def describe_wait(handoff: Handoff) -> str:
     """Describe what the handoff of a node is doing or waiting for. Return an empty string if that is not known."""
     if handoff.blocker:
         return to_single_line(handoff.blocker)
+    parts = []
+    if handoff.rows_per_second:
+        parts.append(f"{math.ceil(handoff.rows_per_second):,} rows/s")
+    if handoff.HasField("remaining_seconds"):
+        parts.append(f"about {format_rough_duration(max(1.0, handoff.remaining_seconds))} left")
     if handoff.repair_id:
         repair_id = escape_unprintable(handoff.repair_id[:SHORT_ID_LENGTH])
-        return f"repair {repair_id} is at {format_percent(handoff.repair_ratio)}"
-    return f"waiting for {format_endpoints(handoff.waits_for)} to receive partitions" if handoff.waits_for else ""
+        parts.append(f"repair {repair_id} is at {format_percent(handoff.repair_ratio)}")
+    elif handoff.waits_for:
+        parts.append(f"waiting for {format_endpoints(handoff.waits_for)} to receive partitions")
+    return ", ".join(parts)
+
+
+def _describe_handoff_state(view: DescribeRingResponse) -> str:
+    handoff = view.handoff
+    if view.failure:
+        return f"stopped: {to_single_line(view.failure)}"
+    if handoff.blocker:
+        return f"blocked: {describe_wait(handoff)}"
+    # The source of a copy need not have any partition that is moving.
+    is_moving = handoff.incoming_count or handoff.outgoing_count or handoff.HasField("remaining_seconds")
+    if not (is_moving or list_unadopted_members(view)):
+        return "idle"
+    return f"running: {wait}" if (wait := describe_wait(handoff)) else "running"
 
 
 def _list_moving_members(view: DescribeRingResponse) -> list[RingMember]:
@@ -116,14 +155,10 @@ def _list_moving_members(view: DescribeRingResponse) -> list[RingMember]:
 
 def format_handoff(view: DescribeRingResponse) -> list[str]:
     """Format the handoff of the queried node, followed by a table of all members whose partitions are moving."""
-    handoff, wait = view.handoff, describe_wait(view.handoff)
-    state = "blocked" if handoff.blocker else "running" if handoff.incoming_count or handoff.outgoing_count else "idle"
+    handoff = view.handoff
     fields = {
-        "Handoff": f"stopped: {to_single_line(view.failure)}"
-        if view.failure
-        else f"{state}: {wait}"
-        if wait
-        else state,
+        "Handoff": _describe_handoff_state(view),
+        "Replication": format_replication_factor(view),
         "Partitions": format_partition_counts(handoff),
         "Rows streamed": f"{handoff.rows_streamed:,}",
         "Rows dropped": f"{handoff.rows_dropped:,}",
@@ -143,7 +178,13 @@ def format_handoff(view: DescribeRingResponse) -> list[str]:
 def handoff_to_json(view: DescribeRingResponse) -> dict[str, Any]:
     """Return the JSON output for the handoff of the queried node."""
     members = [message_to_dict(member) for member in _list_moving_members(view)]
-    return {**message_to_dict(view.handoff), "failure": view.failure or None, "moving_members": members}
+    return {
+        **message_to_dict(view.handoff),
+        "failure": view.failure or None,
+        "moving_members": members,
+        "replication_factor": view.replication_factor,
+        "changing_replication_factor": bool(list_unadopted_members(view)),
+    }
 
 
 def _format_replica(replica: PartitionReplica) -> str:
@@ -174,7 +215,8 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> 
         for entry in partitions
     ]
     header = ("Partition", "First token", "Owners", "Previous owners" if any(row[3] for row in rows) else "")
-    lines = [f"Keyspace: {escape_unprintable(view.keyspace)}", f"Replication factor: {view.replication_factor}", ""]
+    factor = format_replication_factor(view)
+    lines = [f"Keyspace: {escape_unprintable(view.keyspace)}", f"Replication factor: {factor}", ""]
     lines += format_table([header, *rows]) if rows else ["Every partition is complete on its owners, and they are up."]
     warnings = [f"Note: {warning}" for warning in list_ring_warnings(view)]
     return "\n".join(lines + [""] * bool(warnings) + warnings)
@@ -186,7 +228,7 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> 
 @click.argument("keyspace", default="")
 @click.option("-u", "--unsettled", is_flag=True, help="Show only partitions that are moving or have a node down.")
 def ring(options: Options, keyspace: str, *, unsettled: bool) -> None:
-    """Show the owners of each partition of a sharded cluster.
+    """Show the owners of each partition.
 
     The primary is listed first. A new owner is pending, enrolling or filling until it has all rows. A previous owner
     serves reads until then, and is draining until it has dropped the partition.
@@ -234,9 +276,7 @@ def getendpoints(options: Options, key: str, *, is_hex: bool) -> None:
         **message_to_dict(partition),
         "endpoints": owners,
         "write_endpoints": [
-            replica.endpoint
-            for replica in replicas
-            if replica.owner or get_enum_name(replica, "state") in {"filling", "complete"}
+            replica.endpoint for replica in replicas if get_enum_name(replica, "state") in {"filling", "complete"}
         ],
         "read_endpoints": [replica.endpoint for replica in replicas if _is_complete(replica)],
     }

@@ -20,7 +20,12 @@ from gossiper_tools.nodetool.render import (
     message_to_dict,
     should_use_color,
 )
-from gossiper_tools.nodetool.ring import list_ring_warnings, partition_counts_to_json, ring_state_to_json
+from gossiper_tools.nodetool.ring import (
+    format_replication_factor,
+    list_ring_warnings,
+    partition_counts_to_json,
+    ring_state_to_json,
+)
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 
@@ -89,7 +94,7 @@ def format_status(view: StatusView, *, color: bool = False, width: int | None = 
         blocks.append("\n".join(block) + "\n")
     cluster_line = f"Cluster: {escape_unprintable(view.view.cluster_name)}\n"
     if view.ring is not None:
-        cluster_line += f"Replication factor: {view.ring.replication_factor}\n"
+        cluster_line += f"Replication factor: {format_replication_factor(view.ring)}\n"
     return cluster_line + "\n".join(blocks) + "".join(f"\nNote: {note}" for note in _build_notes(view))
 
 

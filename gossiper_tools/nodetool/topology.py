@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 import sys
-from contextlib import closing
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from antientropy.limits import REPLICATION_FACTOR_MAX
 from gossiper_tools.nodetool.errors import (
     ExitStatus,
     InterruptedCommandError,
@@ -17,14 +20,20 @@ from gossiper_tools.nodetool.errors import (
     UnreachableError,
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
-from gossiper_tools.nodetool.progress import open_display
+from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
 from gossiper_tools.nodetool.render import format_endpoints, to_single_line
-from gossiper_tools.nodetool.ring import describe_wait, format_count, format_partition_numbers
+from gossiper_tools.nodetool.ring import (
+    describe_wait,
+    format_adoption,
+    format_count,
+    format_partition_numbers,
+    list_unadopted_members,
+)
 from peerkit.cli import seconds
 from peerkit.logs import escape_unprintable
 
 if TYPE_CHECKING:
-    from antientropy.v1.admin_pb2 import HandoffUpdate
+    from antientropy.v1.admin_pb2 import Handoff, HandoffUpdate
     from gossiper_tools.nodetool.connection import NodeClient
 
 HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
@@ -32,6 +41,8 @@ HANDOFF_TIMEOUT_SECONDS_DEFAULT: Final = 24 * 3600.0
 _CONFIRMATION_SECONDS: Final = 10.0
 #: The time that a node may need for an operation that exchanges rosters twice, in addition to ``--timeout``.
 _EXCHANGE_SECONDS: Final = 10.0
+#: The interval at which a change of the replication factor is polled.
+_POLL_SECONDS: Final = 0.5
 
 _handoff_timeout_option: Final = click.option(
     "--handoff-timeout",
@@ -43,59 +54,106 @@ _handoff_timeout_option: Final = click.option(
 )
 
 
-def _follow_handoff(
-    node: NodeClient, options: Options, method: str, timeout_seconds: float, continuation: str, **fields: Any
-) -> HandoffUpdate:
-    """Run ``Decommission`` or ``Cleanup``, and show its progress.
+class _HandoffProgress:
+    """Shows the progress of an operation that hands off partitions. Create it with :func:`_show_progress`."""
+
+    def __init__(self, display: ProgressDisplay) -> None:
+        self.display = display
+        self.summary = ""
+        """The latest progress in parentheses, for an error message, or an empty string before the first update."""
+        self._blocker = ""
+
+    def update(self, handoff: Handoff, fraction: float, amounts: str) -> None:
+        """Show the ``fraction`` that is done, the ``amounts`` from which it follows, and the state of ``handoff``."""
+        if handoff.blocker and handoff.blocker != self._blocker:
+            self.display.write(f"Blocked: {to_single_line(handoff.blocker)}")
+        self._blocker, wait = handoff.blocker, describe_wait(handoff)
+        self.summary = f" ({amounts}; {wait})" if wait else f" ({amounts})"
+        self.display.update("handoff", min(0.99, fraction), amounts, wait)
+
+
+@contextmanager
+def _show_progress(options: Options, timeout_seconds: float, continuation: str) -> Iterator[_HandoffProgress]:
+    """Show the progress of a handoff, and explain every way in which the wait for it can end early.
 
     ``continuation`` describes what happens to the operation if this command stops waiting for it.
 
-    Returns:
-        The update that reports success.
+    Yields:
+        The receiver of the updates.
 
     Raises:
-        NodetoolError: The node rejected the operation, or the time ran out.
+        NodetoolError: The time ran out.
         InterruptedCommandError: The user pressed Ctrl-C.
         UnreachableError: The node cannot be reached, or stopped before it reported success.
         BrokenPipeError: The output pipe was closed.
         OutputError: The output cannot be written.
     """
-    total_count, last_blocker, state = 0, "", ""
-    try:
-        with (
-            open_display(options) as display,
-            closing(node.follow_handoff(method, timeout_seconds, **fields)) as updates,
-        ):
-            for update in updates:
-                if update.done:
-                    return update
-                handoff = update.handoff
-                if not state:
-                    display.write(f"Handing off {format_count(handoff.outgoing_count, 'partition')}")
-                if handoff.blocker and handoff.blocker != last_blocker:
-                    display.write(f"Blocked: {to_single_line(handoff.blocker)}")
-                total_count, last_blocker = max(total_count, handoff.outgoing_count), handoff.blocker
-                amounts = (
-                    f"{total_count - handoff.unreceived_count} of {format_count(total_count, 'partition')} received"
-                )
-                wait = describe_wait(handoff)
-                state = f" ({amounts}; {wait})" if wait else f" ({amounts})"
-                # Partitions are dropped together at the end, so their number would show no progress until then.
-                display.update("handoff", min(0.99, 1 - handoff.unreceived_count / max(1, total_count)), amounts, wait)
-    except KeyboardInterrupt:
-        raise InterruptedCommandError(f"interrupted{state}; {continuation}") from None
-    except TimeoutError:
-        raise NodetoolError(f"timed out after {timeout_seconds:g} s{state}; {continuation}") from None
-    except UnreachableError as error:
-        raise UnreachableError(
-            f"{error.message}{state}; check 'nodetool status' on another node: if this node is still listed, its "
-            "handoff resumes when it restarts"
-        ) from None
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise OutputError(error, continuation) from None
+    with open_display(options) as display:
+        progress = _HandoffProgress(display)
+        try:
+            yield progress
+        except KeyboardInterrupt:
+            raise InterruptedCommandError(f"interrupted{progress.summary}; {continuation}") from None
+        except TimeoutError:
+            raise NodetoolError(f"timed out after {timeout_seconds:g} s{progress.summary}; {continuation}") from None
+        except UnreachableError as error:
+            raise UnreachableError(
+                f"{error.message}{progress.summary}; check 'nodetool status' on another node: if this node is still "
+                "listed, its handoff resumes when it restarts"
+            ) from None
+        except BrokenPipeError:
+            raise
+        except OSError as error:
+            raise OutputError(error, continuation) from None
+
+
+def _follow_handoff(
+    node: NodeClient, options: Options, method: str, timeout_seconds: float, continuation: str, **fields: Any
+) -> HandoffUpdate:
+    """Run ``Decommission`` or ``Cleanup`` under :func:`_show_progress`, and return the update that reports success."""
+    total_count = 0
+    with (
+        _show_progress(options, timeout_seconds, continuation) as progress,
+        closing(node.follow_handoff(method, timeout_seconds, **fields)) as updates,
+    ):
+        for update in updates:
+            if update.done:
+                return update
+            handoff = update.handoff
+            if not progress.summary:
+                progress.display.write(f"Handing off {format_count(handoff.outgoing_count, 'partition')}")
+            total_count = max(total_count, handoff.outgoing_count)
+            # Partitions are dropped together at the end, so their number would show no progress until then.
+            received_count = total_count - handoff.unreceived_count
+            amounts = f"{received_count} of {format_count(total_count, 'partition')} received"
+            progress.update(handoff, received_count / max(1, total_count), amounts)
     raise NodetoolError(f"{node.address} ended the call without reporting its outcome")
+
+
+def _follow_factor_change(node: NodeClient, options: Options, factor: int, timeout_seconds: float) -> None:
+    """Wait under :func:`_show_progress` until all members have adopted the replication factor ``factor``."""
+    continuation = "the change continues; run the command again to follow it"
+    deadline, steps_max = time.monotonic() + timeout_seconds, 0
+    with _show_progress(options, timeout_seconds, continuation) as progress:
+        while True:
+            view = node.call_ring("DescribeRing")
+            if view.failure:
+                raise NodetoolError(f"{to_single_line(view.failure)}; follow the change on another node")
+            if view.replication_factor != factor:
+                raise NodetoolError(f"another command has set the replication factor to {view.replication_factor}")
+            if not (unadopted := list_unadopted_members(view)):
+                return
+            if not progress.summary:
+                progress.display.write(f"Changing the replication factor to {factor}")
+            # A higher factor is adopted only after all new copies have been filled, so they count as steps too.
+            incoming_count = sum(member.incoming_count for member in view.members)
+            steps = incoming_count + len(unadopted)
+            steps_max = max(steps_max, steps)
+            amounts = f"{format_count(incoming_count, 'partition')} to fill, {format_adoption(view)}"
+            progress.update(view.handoff, 1 - steps / steps_max, amounts)
+            if time.monotonic() >= deadline:
+                raise TimeoutError
+            time.sleep(_POLL_SECONDS)
 
 
 @node_command(
@@ -154,7 +212,7 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
 @click.argument("keyspace", default="")
 @_handoff_timeout_option
 def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) -> None:
-    """Wait until the node holds only the partitions it owns.
+    """Wait until the node holds only its own partitions.
 
     A node of a sharded cluster drops a partition automatically, as soon as all of its owners have the rows. This
     command waits for that, and shows what the node is waiting for.
@@ -165,6 +223,35 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
     options.show(
         {"endpoint": update.endpoint, "rows_dropped": update.rows_dropped},
         f"The node holds only partitions that it owns; {format_count(update.rows_dropped, 'surplus row')} dropped",
+    )
+
+
+@node_command("nodetool setreplicationfactor 5", "nodetool setreplicationfactor 3 --output json")
+@click.argument("factor", type=click.IntRange(1, REPLICATION_FACTOR_MAX))
+@_handoff_timeout_option
+def setreplicationfactor(options: Options, *, factor: int, handoff_timeout_seconds: float) -> None:
+    """Change the number of copies of each row.
+
+    The change applies to the whole sharded cluster, which keeps serving requests. It needs at least FACTOR nodes, and
+    all members must be up. The command waits until every member has adopted the new factor. Ctrl-C does not stop the
+    change, and running the command again shows its progress.
+
+    A node whose settings have another replication_factor is rejected at its next start, so update or remove that
+    setting on every node.
+    """
+    reminder = (
+        f"if a node has replication_factor in its settings, remove it or set it to {factor}; a node with another value "
+        "is rejected at its next start"
+    )
+    with connect(options) as node:
+        response = node.call_ring("SetReplicationFactor", _EXCHANGE_SECONDS, replication_factor=factor)
+        # The reminder comes first, because it also applies if the operator does not wait for the end of the change.
+        if response.changed:
+            click.echo(f"nodetool: {reminder}", err=True)
+        _follow_factor_change(node, options, factor, handoff_timeout_seconds)
+    options.show(
+        {"replication_factor": factor, "changed": response.changed},
+        f"All members have adopted replication factor {factor}",
     )
 
 
@@ -226,9 +313,8 @@ def removenode(options: Options, host_id: str, *, force: bool) -> None:
     In a sharded cluster, the other nodes then take over its partitions; follow that with 'nodetool status'. The node's
     store is never accepted again.
 
-    In other clusters, no data is streamed, but the remaining key-value nodes repair among themselves. The node can be
-    restarted with --rejoin or with an empty data directory. If it was merely partitioned and is still running, it
-    rejoins automatically.
+    In other clusters, no data is streamed. The node can be restarted with --rejoin or with an empty data directory. If
+    it was merely partitioned and is still running, it rejoins automatically.
     """
     with connect(options) as node:
         response = node.execute("Remove", _EXCHANGE_SECONDS, host_id=host_id, force=force)

@@ -37,7 +37,7 @@ def highlight_verdict(text: str) -> str:
 )
 @click.argument("endpoint", metavar="ENDPOINT")
 def why(options: Options, endpoint: str) -> int:
-    """Explain why an endpoint is up or down, and what to do.
+    """Explain why a node is up or down, and what to do.
 
     ENDPOINT is a host:port, a host with only one endpoint, or a host ID. The exit status is 1 if the node does not know
     the endpoint.

@@ -12,7 +12,7 @@ import pytest
 from kv_nodes import InProcessNodes
 from tls_peers import SecretWorld, World, add_port, make_settings, ping_as
 
-from antientropy import FixedMembership, MemoryRowStore, ReplicaNode, ShardedNode
+from antientropy import MemoryRowStore, ShardedNode
 from antientropy.v1 import admin_pb2 as repair_pb2
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.cli.run import _serve_admin
@@ -80,8 +80,7 @@ async def test_admin_services_on_an_application_server_require_an_operator(world
 
 
 async def test_admin_port_of_a_node_admits_only_operators(world: World) -> None:
-    membership = FixedMembership("127.0.0.1:7100", [])
-    async with ReplicaNode(make_member(world), MemoryRowStore(), membership, listen_admin="127.0.0.1:0") as node:
+    async with ShardedNode(make_member(world), MemoryRowStore(), listen_admin="127.0.0.1:0") as node:
         await assert_admits_only_operators(world, node.admin_address, GET_NODE_INFO, "/grpc.health.v1.Health/Check")
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import signal
 import sys
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
@@ -21,8 +21,9 @@ from commands import CommandResult, run_nodetool
 from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
-from antientropy import ClusterError, MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
+from antientropy import ClusterError, MemoryRowStore, SchedulerSettings, ShardedNode
 from antientropy.core.placement import partition_of
+from antientropy.errors import StoreFullError
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 
@@ -46,13 +47,12 @@ class Cluster:
     nodes: list[ShardedNode] = field(default_factory=list)
     hooks: Hooks = field(default_factory=Hooks)
 
-    async def add(self, replication_factor: int, **settings: Any) -> ShardedNode:
+    async def add(self, replication_factor: int | None, **settings: Any) -> ShardedNode:
         config = GossipConfig.local(seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1]))
         node = ShardedNode(
             AsyncGossiper(replace(config, **settings)),
             MemoryRowStore(),
             replication_factor=replication_factor,
-            config=RepairConfig(version_at=lambda seconds: int(seconds * 1e6)),
             schedule=SchedulerSettings(enabled=False),
             listen_admin="127.0.0.1:0",
             listen_web="127.0.0.1:0",
@@ -63,16 +63,19 @@ class Cluster:
         return node
 
     async def start(self, count: int, replication_factor: int, **settings: Any) -> list[ShardedNode]:
-        """Grow to ``count`` nodes, wait for the handoff, and write every key to its owners."""
+        """Grow to ``count`` nodes, wait for the handoff, and write every key."""
         while len(self.nodes) < count:
             await self.add(replication_factor, **settings)
         await self.settle()
-        for key in KEYS:
-            row = Row(key, int(time.time() * 1e6), b"value")
-            for node in self.nodes:
-                if node.gossiper.endpoint in node.replicas(key):
-                    await node.apply([row])
+        await self.nodes[0].write(dict.fromkeys(KEYS, b"value"))
         return list(self.nodes)
+
+    async def prepare_slow_copy(self) -> None:
+        """Write so many rows, and throttle the nodes so much, that a handoff outlasts the test."""
+        for batch in range(40):
+            await self.nodes[0].write({b"%d-%d" % (batch, number): bytes(1_000) for number in range(1_000)})
+        for node in self.nodes:
+            assert (await self.run(node, "repair_admin", "throttle", "--bytes-per-second", "200KiB")).status == 0
 
     async def settle(self) -> None:
         nodes = self.nodes
@@ -141,7 +144,7 @@ async def test_placement_and_repair_are_reported_truthfully(cluster: Cluster) ->
     assert (await cluster.query(node, "cleanup"))["rows_dropped"] == 0
     (await cluster.run(node, "ring", "other")).assert_error(2, "keyspace")
     for key in KEYS:
-        holders = {other.gossiper.endpoint for other in nodes if other.store.get(key)}  # type: ignore[attr-defined]
+        holders = {other.gossiper.endpoint for other in nodes if other.store.get(key)}
         assert set((await cluster.run(node, "getendpoints", "--hex", key.hex())).out.split()) == holders
 
     span = ("repair", "-st", "0", "-et", hex((64 << 56) - 1))
@@ -223,6 +226,88 @@ async def test_blocked_decommission_names_its_blocker_survives_ctrl_c_and_can_be
     assert (await cluster.query(node, "decommission", "--cancel"))["changed"]
     assert not (await cluster.query(node, "decommission", "--cancel"))["changed"]
     await wait_until(lambda: node.status().is_idle and not read_gauge(node, "antientropy_handoff_blocked"))
+
+
+@pytest.mark.slow
+async def test_replication_factor_is_raised_and_lowered(cluster: Cluster) -> None:
+    nodes = node, other, _ = await cluster.start(3, 1)
+    (await cluster.run(node, "setreplicationfactor", "4")).assert_error(1, "nodes")
+
+    result = await cluster.run(node, "setreplicationfactor", "3")
+    assert (result.status, "replication_factor" in result.err) == (0, True)
+    assert [member.store.row_count for member in nodes] == [len(KEYS)] * 3
+    assert await cluster.query(other, "setreplicationfactor", "3") == {"replication_factor": 3, "changed": False}
+
+    result = await cluster.run(other, "setreplicationfactor", "2", "--output", "json")
+    assert (result.status, json.loads(result.out)["changed"]) == (0, True)
+    status = await cluster.query(other, "status")
+    assert (status["replication_factor"], status["changing_replication_factor"]) == (2, False)
+    await cluster.settle()
+    assert sum(member.store.row_count for member in nodes) == 2 * len(KEYS)
+
+
+@pytest.mark.slow
+async def test_blocked_change_of_the_factor_is_shown_and_can_be_followed_again(cluster: Cluster) -> None:
+    node, dead = await cluster.start(2, 1)
+    await cluster.prepare_slow_copy()
+    await node.set_replication_factor(2)
+    await cluster.stop(dead)
+    result = await cluster.run(node, "setreplicationfactor", "2", "--handoff-timeout", "0.1")
+    assert (result.status, "continues" in result.err, dead.gossiper.endpoint in result.out) == (1, True, True)
+    (await cluster.run(node, "setreplicationfactor", "1")).assert_error(1, dead.gossiper.endpoint)
+    for command in ("status", "ring", "netstats"):
+        assert "changing" in (await cluster.run(node, command)).out
+    ring = await cluster.query(node, "ring")
+    assert (ring["replication_factor"], ring["changing_replication_factor"]) == (2, True)
+    assert [member["replication_factor"] for member in ring["members"]] == [1, 1]
+
+
+@pytest.mark.slow
+async def test_handoff_to_a_full_disk_names_the_cause_on_both_nodes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise StoreFullError("ENOSPC")
+
+    node, full = await cluster.start(2, 1)
+    await node.write({b"%d" % number: b"value" for number in range(200)})
+    for method in ("apply", "apply_batch"):
+        monkeypatch.setattr(full.store, method, fail)
+    result = await cluster.run(node, "decommission", "--handoff-timeout", "0.1")
+    assert result.status == 1
+    await wait_until(lambda: "ENOSPC" in node.status().blocker)
+    for member in (node, full):
+        assert re.search("Handoff +: blocked: .*ENOSPC", (await cluster.run(member, "netstats")).out)
+    assert full.gossiper.endpoint in (await cluster.query(node, "netstats"))["handoff"]["blocker"]
+
+
+@pytest.mark.slow
+async def test_netstats_cleanup_and_the_page_show_the_rate_and_the_remaining_time(
+    chromium: str, cluster: Cluster
+) -> None:
+    (node,) = await cluster.start(1, 1)
+    await cluster.prepare_slow_copy()
+    other = await cluster.add(None)
+    speed = re.compile(r"\d rows/s, about \d+ (s|min) left")
+
+    async def shows_speed(member: ShardedNode, *command: str) -> None:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while not speed.search((result := await cluster.run(member, *command)).out + result.err):
+                await asyncio.sleep(0.2)
+
+    await shows_speed(other, "netstats")
+    await shows_speed(node, "netstats")
+    await shows_speed(node, "cleanup", "--handoff-timeout", "1")
+    assert {"rows_per_second", "remaining_seconds"} <= (await cluster.query(other, "netstats"))["handoff"].keys()
+
+    def watch() -> None:
+        with open_in_browser(chromium, f"http://{other.web_address}") as page:
+            expect(page.locator("#ring-summary")).to_contain_text(speed)
+            asyncio.run_coroutine_threadsafe(node.set_replication_factor(2), loop).result()
+            expect(page.locator("#ring-summary")).to_contain_text("0 of 2")
+
+    loop = asyncio.get_running_loop()
+    await asyncio.to_thread(watch)
 
 
 @pytest.mark.slow

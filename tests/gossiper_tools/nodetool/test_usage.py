@@ -100,6 +100,7 @@ def test_help_command_and_help_option_are_equivalent(run: Run) -> None:
         (["recraete"], ["'recraete'"]),
         (["decommission", "--cancel", "--force"], ["--cancel", "--force"]),
         (["getendpoints", "--hex", "xyz"], ["'xyz'", "hexadecimal"]),
+        (["setreplicationfactor", "0"], ["FACTOR"]),
         (["drian"], ["'drian'"]),
         (["help", "repiar"], ["'repiar'", "did you mean 'repair'"]),
         (["-p", "0", "status"], ["--port", "'0'", "65535"]),
