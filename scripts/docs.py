@@ -66,7 +66,7 @@ API_PAGES: Final = {
         "Results": "Comparison RowDifference TableRepair UnrepairedRow",
     },
     "antientropy": {
-        "Nodes": "ShardedNode ReplicaNode HandoffStatus",
+        "Nodes": "ShardedNode HandoffStatus",
         "Rows and stores": "Row LmdbRowStore MemoryRowStore TokenRange token_of",
         "Repair": "RepairService RepairOptions RepairConfig RepairUpdate RepairState RepairStatistics RepairMode "
         "RepairScheduler SchedulerSettings FixedMembership Membership ReplicatedRange",
@@ -94,7 +94,7 @@ LEADING_METHODS: Final = {
     "MemoryCluster": _CLUSTER_METHODS,
     "LmdbRowStore": _STORE_METHODS,
     "MemoryRowStore": _STORE_METHODS,
-    "ShardedNode": "start stop wait_ready write_replicas read_replicas apply get",
+    "ShardedNode": "start stop wait_ready get put delete read write scan",
     "RepairService": "register start stop repair",
     "KeyValueClient": "get put delete",
     "AsyncKeyValueClient": "get put delete",

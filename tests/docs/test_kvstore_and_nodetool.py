@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/kvstore.md and docs/nodetool.md. Both pages use one ``kvstore cluster``."""
+"""Runs the code blocks of docs/kvstore.md and docs/nodetool.md."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-from page_runner import WAIT_SECONDS, OpenPage
-from pages import assert_output_matches, find_code_blocks, find_example
+from page_runner import WAIT_SECONDS, OpenPage, PageRunner
+from pages import assert_output_matches, find_code_blocks, find_commands, find_example, read_page
 
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper_tools.kvstore.config import load_config
@@ -22,6 +22,9 @@ from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
 
 pytestmark = pytest.mark.slow
+
+#: The documented ports of the first node for peers, clients and nodetool. Each further node has the next ones.
+FIRST_PORTS = (7000, 9042, 7199)
 
 
 @contextmanager
@@ -45,32 +48,67 @@ def run_in_background(command: str, log: Path) -> Iterator[subprocess.Popen[str]
             process.terminate()
 
 
+@contextmanager
+def run_cluster(
+    page: PageRunner, command: str, log: Path, eventually: Callable[..., None]
+) -> Iterator[subprocess.Popen[str]]:
+    """Run ``kvstore cluster`` on free ports, and direct the commands of ``page`` to it."""
+    with run_in_background(f"{command} --base-port 0 --interval-seconds 0.2", log) as cluster:
+        eventually(lambda: "Ctrl-C" in log.read_text(), "the cluster has started", WAIT_SECONDS)
+        for number, ports in enumerate(re.findall(r"(?m)^  node\d .*?:(\d+) .*?:(\d+) .*?(\d+)$", log.read_text())):
+            page.substitutions |= {str(first + number): port for first, port in zip(FIRST_PORTS, ports, strict=True)}
+        page.default_options = {
+            "kvstore": ["--node", page.substitute("127.0.0.1:9042")],
+            "nodetool": ["-p", page.substitute("7199")],
+        }
+        yield cluster
+
+
 @pytest.mark.timeout(400)
-def test_commands_print_the_documented_output(
+def test_store_is_used_grown_and_operated(
     open_page: OpenPage, tmp_path: Path, capsys: pytest.CaptureFixture[str], eventually: Callable[..., None]
 ) -> None:
-    store, tool = open_page("kvstore.md"), open_page("nodetool.md")
+    store, log = open_page("kvstore.md"), tmp_path / "cluster.log"
     command, documented = store.take("kvstore cluster")
-    log = tmp_path / "cluster.log"
-    with run_in_background(f"{command} --base-port 0 --interval-seconds 0.2", log) as cluster:
-        assert cluster.stdin is not None
-        eventually(lambda: "Ctrl-C" in log.read_text(), "the cluster has started", WAIT_SECONDS)
+    with run_cluster(store, command, log, eventually), ExitStack() as stack:
         assert_output_matches(documented, log.read_text())
-        ports = [
-            re.findall(r"(?m)^  node\d .*?:(\d+) .*?:(\d+) .*?(\d+)$", text) for text in (documented, log.read_text())
-        ]
-        substitutions = {a: b for rows in zip(*ports, strict=True) for a, b in zip(*rows, strict=True)}
-        store.substitutions = tool.substitutions = substitutions
-        store.default_options = {"kvstore": ["--node", f"127.0.0.1:{substitutions['9042']}"]}
-        tool.default_options = {"nodetool": ["-p", substitutions["7199"]]}
-
         for command in ("put", "get", "scan", "delete"):
-            store.run(command, exact=True, retry=True)
-        store.run("get", exact=True, status=1, retry=True)
-        (program,) = find_code_blocks("kvstore.md")
-        exec(store.substitute(program), {})
-        assert [capsys.readouterr().out] == find_code_blocks("kvstore.md", "text")
+            store.run(command, exact=True)
+        store.run("get", exact=True, status=1)
+        exec(store.substitute(find_example("kvstore.md", "KeyValueClient(")), {})
+        assert capsys.readouterr().out == find_code_blocks("kvstore.md", "text")[0]
 
+        for number, command in enumerate(find_commands("kvstore.md"), start=3):
+            for first in FIRST_PORTS:
+                store.substitutions[str(first + number)] = str(stack.enter_context(reserve_port()).getsockname()[1])
+            arguments = f"{store.substitute(command)} --interval-seconds 0.2"
+            node = stack.enter_context(run_in_background(arguments, tmp_path / f"{number}.log"))
+        assert store.execute(f"nodetool status --wait-alive 5 --wait-seconds {WAIT_SECONDS}")[0] == 0
+        store.run("cleanup", retry=True)
+        store.run("nodetool status", retry=True)
+        store.run("wc -l", exact=True)
+        store.run("--validate", retry=True)
+        store.run("setreplicationfactor", exact=True)
+        store.run("decommission", exact=True)
+        assert node.wait(WAIT_SECONDS) == 0
+    assert store.remaining == []
+
+
+@pytest.mark.timeout(300)
+def test_embedded_nodes_print_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
+    program = find_example("kvstore.md", "MemoryRowStore()")
+    exec(program.replace("GossipConfig(", "GossipConfig(interval_seconds=0.25, "), {})
+    assert capsys.readouterr().out == find_code_blocks("kvstore.md", "text")[1]
+
+
+@pytest.mark.timeout(400)
+def test_nodetool_prints_the_documented_output(
+    open_page: OpenPage, tmp_path: Path, eventually: Callable[..., None]
+) -> None:
+    tool, log = open_page("nodetool.md"), tmp_path / "cluster.log"
+    (command,) = re.findall(r"`(kvstore cluster --.*?)`", read_page("nodetool.md"))
+    with run_cluster(tool, command, log, eventually) as cluster:
+        assert cluster.stdin is not None
         for command in ("status", "describecluster", "info", "throttle", "jq"):
             tool.run(command, retry=True)
         # Which of its two peers the node watches depends on their ports.
@@ -89,7 +127,7 @@ def test_commands_print_the_documented_output(
 
         cluster.stdin.write("kill node3\n")
         eventually(lambda: "node3 was killed" in log.read_text(), "the node has exited", WAIT_SECONDS)
-        eventually(lambda: store.execute("kvstore put city Lyon")[0] == 0, "a row is written", WAIT_SECONDS)
+        eventually(lambda: tool.execute("kvstore put city Lyon")[0] == 0, "a row is written", WAIT_SECONDS)
         cluster.stdin.write("start node3\n")
         tool.run("repair --preview", retry=True)
         tool.run("nodetool repair")
@@ -99,7 +137,7 @@ def test_commands_print_the_documented_output(
         eventually(lambda: "\nDN " in tool.execute("nodetool status")[1], "the node is down", WAIT_SECONDS)
         (host_id,) = re.findall(r"(?m)^DN .* ([0-9a-f-]{36})", tool.execute("nodetool status")[1])
         (documented_id,) = (command.split()[-1] for command, _ in tool.remaining if "removenode" in command)
-        substitutions |= {documented_id: host_id, "7010": "0"}
+        tool.substitutions |= {documented_id: host_id, "7010": "0"}
         tool.run("removenode", retry=True)
 
         command, documented = tool.take("gossiper run")
@@ -107,7 +145,7 @@ def test_commands_print_the_documented_output(
         with run_in_background(tool.substitute(command), events):
             eventually(lambda: " alive " in events.read_text(), "the member has joined", WAIT_SECONDS)
         assert_output_matches(documented, events.read_text())
-    assert store.remaining == tool.remaining == []
+    assert tool.remaining == []
 
 
 def test_settings_file_is_valid(tmp_path: Path) -> None:
