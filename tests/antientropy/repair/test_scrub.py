@@ -23,7 +23,7 @@ from antientropy import (
     TokenRange,
 )
 from antientropy.core.rows import Changes
-from antientropy.errors import StoreCorruptError
+from antientropy.errors import RequestError
 from antientropy.repair.maintenance import scrub_bucket, scrub_next_bucket
 from antientropy.replica.indexed import Replica
 from gossiper import AsyncGossiper, GossipConfig
@@ -147,10 +147,10 @@ async def test_sharded_node_with_a_damaged_store_fails_and_is_not_ready(tmp_path
     with LmdbRowStore(tmp_path, durable=False) as store:
         async with ShardedNode(AsyncGossiper(GossipConfig.local()), store, replication_factor=1) as node:
             await node.wait_ready(timeout_seconds=30)
-            await node.apply(ROWS)
+            await node.write({row.key: row.value for row in ROWS})
             assert not node.gossiper.not_ready_reason()
             damage_values(tmp_path)
-            with pytest.raises(StoreCorruptError):
+            with pytest.raises(RequestError, check=lambda error: error.reason == "storage"):
                 await node.get(ROWS[1].key)
             await wait_until(lambda: "corrupt" in node.gossiper.not_ready_reason(), 30)
             assert await node.wait_stopped() == store.failure
