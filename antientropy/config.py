@@ -38,8 +38,8 @@ class RepairConfig(SecuritySettings):
             is computing a large tree or waiting for its disk is treated as failed. If it is too long, repairs are slow
             to detect a stalled peer.
         bytes_per_second: The limit on repair traffic sent and received, or None for no limit. The default is half of a
-            1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up, and below 32 KiB
-            the transfer of large rows times out. The limit can be changed while the service is running.
+            1 Gbit/s link. If it is too low, a node that was down for an hour takes days to catch up. The limit can be
+            changed while the service is running.
         data_dir: The directory for the repair history. If None, the history is kept in memory only, and a restart loses
             the times at which ranges were repaired.
         version_at: A function that maps a time in seconds since the epoch to the lowest version written at that time.

@@ -229,8 +229,9 @@ class CopyReceiver:
         await _admit(registry, self._keyspace, plan.watermarks, self._leased, self._source)
         self._release(self._leased - counts.keys())
         watermarks = await in_thread(registry.executor, registry.watermarks[self._keyspace].read)
-        assembler = Assembler()
+        replica, assembler = registry.replicas[self._keyspace], Assembler()
         with self._progress.track(sum(counts.values())) as record_progress:
+            await in_thread(registry.executor, lambda: replica.reserve(replica.store.row_count + sum(counts.values())))
             while (response := await self._read(stream)) is not None:
                 await registry.throttle(response.ByteSize())
                 if (chunk := assembler.add_chunk(response.rows)) is not None:

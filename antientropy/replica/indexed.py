@@ -291,6 +291,7 @@ class Replica:
         self._worker = ThreadPoolExecutor(1, "antientropy index")
         self._open_future: Future[None] | None = None
         self._is_growing = False
+        self._expected_count = 0
         self._closed = False
         self.build_progress = 0.0
 
@@ -476,6 +477,20 @@ class Replica:
         self._ensure_open()
         return self._worker.submit(self._rebuild, epoch, tree_depth)
 
+    def reserve(self, row_count: int) -> None:
+        """Deepen the index now if it would outgrow its depth by ``row_count`` rows, which saves rereading them later.
+
+        Args:
+            row_count: The number of rows that the store is about to have.
+
+        Raises:
+            StoreError: The initial index cannot be built, or the replica has been closed.
+        """
+        self._ensure_open()
+        with self._index_lock:
+            self._expected_count = row_count
+            self._grow_if_needed(self._get_index())
+
     def _rebuild(self, epoch: int | None, tree_depth: int | None) -> None:
         try:
             self._configured_depth = tree_depth or self._configured_depth
@@ -545,11 +560,11 @@ class Replica:
         if not log:
             return
         index.apply_changes(Changes.concatenate(log))
-        if (
-            self._configured_depth is None
-            and not self._is_growing
-            and is_too_shallow(index.depth, index.tree.root.count)
-        ):
+        self._grow_if_needed(index)
+
+    def _grow_if_needed(self, index: Index) -> None:
+        row_count = max(index.tree.root.count, self._expected_count)
+        if self._configured_depth is None and not self._is_growing and is_too_shallow(index.depth, row_count):
             self._is_growing = True
             self._worker.submit(self._rebuild, None, None)
 
@@ -567,7 +582,8 @@ class Replica:
 
     def _build_index(self, epoch: int, depth: int | None) -> None:
         """Build a new index from all rows and install it. Writes and the old index remain available meanwhile."""
-        index = LiveIndex(choose_depth(self.store.row_count) if depth is None else depth, epoch)
+        row_count = max(self.store.row_count, self._expected_count)
+        index = LiveIndex(choose_depth(row_count) if depth is None else depth, epoch)
         self._swap_build_log([])
         try:
             index_all_rows(self.store, index, lambda: self._swap_build_log([]), self._report_progress)

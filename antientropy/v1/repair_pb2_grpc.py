@@ -49,7 +49,7 @@ class RepairPeerServiceStub(object):
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.CompareRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.CompareResponse.FromString,
                 _registered_method=True)
-        self.Locate = channel.unary_unary(
+        self.Locate = channel.unary_stream(
                 '/antientropy.v1.RepairPeerService/Locate',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.LocateRequest.SerializeToString,
                 response_deserializer=antientropy_dot_v1_dot_repair__pb2.LocateResponse.FromString,
@@ -238,7 +238,7 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.CompareRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.CompareResponse.SerializeToString,
             ),
-            'Locate': grpc.unary_unary_rpc_method_handler(
+            'Locate': grpc.unary_stream_rpc_method_handler(
                     servicer.Locate,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.LocateRequest.FromString,
                     response_serializer=antientropy_dot_v1_dot_repair__pb2.LocateResponse.SerializeToString,
@@ -401,7 +401,7 @@ class RepairPeerService(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
             '/antientropy.v1.RepairPeerService/Locate',

@@ -48,7 +48,7 @@ class RepairPeerServiceStub:
     """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
     the participant. If they are equal, it closes the session.
     """
-    Locate: _grpc.UnaryUnaryMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]
+    Locate: _grpc.UnaryStreamMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
     Fetch: _grpc.UnaryStreamMultiCallable[_repair_pb2.FetchRequest, _repair_pb2.RowColumns]
     """Returns the current rows at the given tokens, in token order."""
@@ -84,7 +84,7 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Checks whether two replicas of a range are equal. If they differ, it opens or renews a session with a snapshot of
     the participant. If they are equal, it closes the session.
     """
-    Locate: _aio.UnaryUnaryMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]  # type: ignore[assignment]
+    Locate: _aio.UnaryStreamMultiCallable[_repair_pb2.LocateRequest, _repair_pb2.LocateResponse]  # type: ignore[assignment]
     """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
     Fetch: _aio.UnaryStreamMultiCallable[_repair_pb2.FetchRequest, _repair_pb2.RowColumns]  # type: ignore[assignment]
     """Returns the current rows at the given tokens, in token order."""
@@ -141,7 +141,7 @@ class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _repair_pb2.LocateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_repair_pb2.LocateResponse, _abc.Awaitable[_repair_pb2.LocateResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_repair_pb2.LocateResponse], _abc.AsyncIterator[_repair_pb2.LocateResponse]]:
         """Runs one step of the search for differences, exchanging sketch symbols, tree hashes, or tokens and versions."""
 
     @_abc_1.abstractmethod

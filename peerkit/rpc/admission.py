@@ -39,8 +39,11 @@ READS_MAX: Final = 4
 UNVERIFIED_READS_MAX: Final = 2
 #: The maximum number of verified connections to remember. Beyond this, the oldest becomes unverified again.
 _VERIFIED_CONNECTIONS_MAX: Final = 4_096
-#: The time after which a slow read is aborted if other calls are waiting.
+#: The time after which a read must make way if other calls are waiting.
 SLOW_READ_SECONDS: Final = 0.1
+#: The number of slow reads per method that continue outside the limit, if they are from verified connections. A peer
+#: behind a slow link needs seconds for a large request, and would never succeed. Any other slow read is aborted.
+SLOW_READS_MAX: Final = 8
 #: The extra delay before aborting a read, in case the request has arrived while this process was stalled.
 _ABORT_GRACE_SECONDS: Final = 0.02
 #: The size up to which a request does not count against the byte budget.
@@ -287,8 +290,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         handler = next(handler for kind in _RPC_KINDS if (handler := getattr(method, kind)) is not None)
         parse = get_request_parser(method)
         verified_queue, unverified_queue = (
-            _ReadQueue(_ReadLimiter(READS_MAX), budget),
-            _ReadQueue(self._unverified_read_limiter, budget),
+            _ReadQueue(_ReadLimiter(READS_MAX), budget, slow_reads_max=SLOW_READS_MAX),
+            _ReadQueue(self._unverified_read_limiter, budget, slow_reads_max=0),
         )
 
         def finish_call(context: Any) -> None:
@@ -407,37 +410,55 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 class _ReadQueue:
     """A queue of calls waiting to read a request. Each method has one for verified and one for unverified callers."""
 
-    def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget) -> None:
+    def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget, *, slow_reads_max: int) -> None:
         self._limiter = limiter
+        self._slow_reads_max = slow_reads_max
+        self._slow_reads: set[Any] = set()
+        """The contexts of the reads that have given up their slot."""
         self._budget = budget
         # Admit one extra call. It waits in the read limiter, which then starts to abort slow reads.
         self._slots = asyncio.Semaphore(limiter.reads_max + 1)
 
     async def read(self, context: Any, abort: _Abort) -> Any:
         """Return the first request of a call, or EOF. If the request is large, wait until it fits the byte budget."""
-        async with self._slots:
-            data = await self._limiter.read(context, abort)
+        await self._slots.acquire()
+        try:
+            data = await self._limiter.read(context, abort, partial(self._set_aside, context))
             if data is not grpc.aio.EOF and len(data) > SMALL_REQUEST_BYTES_MAX:
                 await self._budget.reserve(context, len(data))
             return data
+        finally:
+            if context in self._slow_reads:
+                self._slow_reads.remove(context)
+            else:
+                self._slots.release()
+
+    def _set_aside(self, context: Any) -> bool:
+        """Let a slow read continue without its slot. Return False if too many already do."""
+        if len(self._slow_reads) >= self._slow_reads_max:
+            return False
+        self._slow_reads.add(context)
+        self._slots.release()
+        return True
 
 
 class _ReadLimiter:
-    """A concurrency limiter for reads. It aborts slow reads while other calls are waiting."""
+    """A concurrency limiter for reads. It sets slow reads aside or aborts them while other calls are waiting."""
 
     def __init__(self, reads_max: int) -> None:
         self.reads_max = reads_max
         self._slots = asyncio.Semaphore(reads_max)
         self._waiter_count = 0
         self._is_check_scheduled = False
-        self._active_reads: dict[Any, _Abort] = {}
-        """The abort function of each read in progress, keyed by the call's context."""
+        self._active_reads: dict[Any, tuple[_Abort, Callable[[], bool]]] = {}
+        """The functions that abort and set aside each read that has a slot, keyed by the call's context."""
         self._abort_tasks: dict[Any, asyncio.Task[None]] = {}
 
-    async def read(self, context: Any, abort: _Abort) -> Any:
-        """Return the first request of a call, or EOF. Call ``abort`` if the read blocks other calls for too long.
+    async def read(self, context: Any, abort: _Abort, set_aside: Callable[[], bool]) -> Any:
+        """Return the first request of a call, or EOF.
 
-        The read itself is never cancelled, because grpc.aio leaks cancelled reads
+        If the read blocks other calls for too long, ``set_aside`` is called, and ``abort`` if that returns False. The
+        read itself is never cancelled, because grpc.aio leaks cancelled reads
         (https://github.com/grpc/grpc/issues/43360).
         """
         self._waiter_count += 1
@@ -447,27 +468,31 @@ class _ReadLimiter:
             await self._slots.acquire()
         finally:
             self._waiter_count -= 1
-        self._active_reads[context] = abort
+        self._active_reads[context] = (abort, set_aside)
         try:
             return await context.read()
         finally:
-            self._slots.release()
-            self._active_reads.pop(context, None)
+            if self._active_reads.pop(context, None) or context in self._abort_tasks:
+                self._slots.release()
             if context in self._abort_tasks:
                 await self._abort_tasks.pop(context)
 
     def _check_slow_reads(self, previous_reads: set[Any]) -> None:
-        """Abort the reads that were already in progress at the previous check, and check again if calls are waiting."""
+        """Evict the reads that were already in progress at the previous check, and check again if calls are waiting."""
         loop = asyncio.get_running_loop()
         for context in previous_reads.intersection(self._active_reads):
-            loop.call_later(_ABORT_GRACE_SECONDS, self._abort_read, context)
+            loop.call_later(_ABORT_GRACE_SECONDS, self._evict_read, context)
         self._is_check_scheduled = self._waiter_count > 0
         if self._is_check_scheduled:
             loop.call_later(SLOW_READ_SECONDS, self._check_slow_reads, set(self._active_reads))
 
-    def _abort_read(self, context: Any) -> None:
+    def _evict_read(self, context: Any) -> None:
         if context in self._active_reads:
-            self._abort_tasks[context] = asyncio.create_task(self._active_reads.pop(context)())
+            abort, set_aside = self._active_reads.pop(context)
+            if set_aside():
+                self._slots.release()
+            else:
+                self._abort_tasks[context] = asyncio.create_task(abort())
 
 
 class _ByteBudget:

@@ -13,7 +13,7 @@ import pytest
 from certificates import open_raw_channel
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.rpc.admission import LARGE_REQUESTS_BUDGET_BYTES, UNVERIFIED_READS_MAX
+from peerkit.rpc.admission import LARGE_REQUESTS_BUDGET_BYTES, READS_MAX, SLOW_READS_MAX, UNVERIFIED_READS_MAX
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import Tls, load_user_tls
@@ -56,7 +56,7 @@ class FakeServicer:
         return repair_pb2.PushResponse()
 
     # The generated registration function requires every method of the service.
-    Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
+    Validate = Confirm = ExchangeRoster = Copy = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
 class Harness:
@@ -206,6 +206,21 @@ async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
         for call in slow_calls:
             await call.done_writing()
         assert await queued_call == b""
+
+
+@pytest.mark.parametrize("excess", [0, READS_MAX])
+async def test_slow_requests_of_known_peers_neither_fail_nor_block_others(harness: Harness, excess: int) -> None:
+    """Only the slow reads beyond a limit are aborted, so that their memory stays bounded."""
+    push: Any = harness.channel.stream_unary(PUSH)
+    await push(iter([b""]), timeout=10)
+    slow_calls = [push(timeout=60) for _ in range(SLOW_READS_MAX + excess)]
+    await asyncio.gather(*(call.wait_for_connection() for call in slow_calls))
+    for _ in range(20):
+        assert await push(iter([b""]), timeout=10) == b""
+    for call in slow_calls:
+        await call.done_writing()
+    codes = Counter([await call.code() for call in slow_calls])
+    assert codes == Counter({grpc.StatusCode.OK: SLOW_READS_MAX, grpc.StatusCode.RESOURCE_EXHAUSTED: excess})
 
 
 @pytest.mark.slow

@@ -56,6 +56,7 @@ from antientropy.repair.participant.sessions import (
 from antientropy.repair.participant.validation import Validator
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction, no_throttle
+from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.row_io import apply_rows, read_rows
@@ -77,23 +78,25 @@ class RowHandlers:
     def __init__(self, registry: SessionRegistry) -> None:
         self._registry = registry
 
-    async def locate(self, request: pb.LocateRequest) -> pb.LocateResponse:
-        """Handle one step of the search for differences, using the session's snapshot."""
+    async def locate(self, request: pb.LocateRequest) -> AsyncGenerator[pb.LocateResponse, None]:
+        """Yield the pieces of the response to one step of the search for differences in the session's snapshot."""
         session = self._registry.get(request.session)
         body = await self._registry.run_in_thread(_handle_locate, request.body, session.get_snapshot())
         # Defer these bytes until rows are streamed, because waiting for the throttle now could exceed the deadline.
         session.deferred_bytes += len(request.body) + len(body)
-        return pb.LocateResponse(body=body)
+        for piece, is_last in Pacer().split(body):
+            yield pb.LocateResponse(body=piece, has_more=not is_last)
 
     async def fetch(self, request: pb.FetchRequest) -> AsyncGenerator[pb.RowColumns, None]:
         """Yield the current rows at the requested tokens, followed by a report of those that cannot be sent."""
         session = self._registry.get(request.session)
         tokens, skipped = codec.decode_tokens(request.tokens, session.token_range).tolist(), SkippedRows()
         await self._registry.close_snapshot(session)
-        chunks = codec.encode_rows(self._read_rows(session, tokens, skipped))
+        chunks, pacer = codec.encode_rows(self._read_rows(session, tokens, skipped)), Pacer()
         while (chunk := await self._registry.run_in_thread(next, chunks, None)) is not None:
-            await self._wait_for_throttle(session, chunk.message.ByteSize())
-            yield chunk.message
+            for piece in pacer.split_chunk(chunk.message):
+                await self._wait_for_throttle(session, piece.ByteSize())
+                yield piece
         if skipped.tokens:
             yield pb.RowColumns(skipped=codec.encode_skipped(skipped))
 
@@ -124,7 +127,7 @@ class RowHandlers:
         """
         session: ParticipantSession | None = None
         rows_received = rows_applied = 0
-        skipped = SkippedRows()
+        skipped, assembler = SkippedRows(), Assembler()
         async for request in requests:
             if not isinstance(request, pb.PushRequest):
                 raise TypeError(f"expected a PushRequest from the transport, got {type(request).__name__}")
@@ -133,7 +136,11 @@ class RowHandlers:
                     f"the row stream switched from session {session.session_id:016x} to session {request.session:016x}"
                 )
             session = self._registry.get(request.session if session is None else session.session_id)
-            rows = await self._registry.run_in_thread(codec.decode_rows, request.rows, session.token_range)
+            chunk = assembler.add_chunk(request.rows)
+            if chunk is None:
+                await self._wait_for_throttle(session, request.ByteSize())
+                continue
+            rows = await self._registry.run_in_thread(codec.decode_rows, chunk, session.token_range)
             await self._registry.close_snapshot(session)
             await self._wait_for_throttle(session, request.ByteSize())
             store = self._registry.replicas[session.keyspace].store
@@ -141,6 +148,7 @@ class RowHandlers:
             rows_received += len(rows)
             if len(skipped.tokens) > TOKENS_PER_REQUEST_MAX:
                 raise PeerMessageError(f"more than {TOKENS_PER_REQUEST_MAX} rows of one stream cannot be stored")
+        assembler.finish()
         return pb.PushResponse(
             rows_received=rows_received, rows_applied=rows_applied, skipped=codec.encode_skipped(skipped)
         )
@@ -336,8 +344,6 @@ class PeerService:
                     return await batches.confirm(self._registry, request)
                 case pb.CompareRequest():
                     return await self._validator.compare(request)
-                case pb.LocateRequest():
-                    return await self._row_handlers.locate(request)
                 case pb.MeasureRequest():
                     return await self._row_handlers.measure(request)
                 case pb.RecallRequest():
@@ -357,6 +363,8 @@ class PeerService:
         with self._translate_errors(caller):
             stream: AsyncGenerator[Message, None]
             match request:
+                case pb.LocateRequest():
+                    stream = self._row_handlers.locate(request)
                 case pb.FetchRequest():
                     stream = self._row_handlers.fetch(request)
                 case pb.CopyRequest():

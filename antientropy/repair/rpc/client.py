@@ -33,6 +33,7 @@ from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.codec import CallTrace, CompareResult, OpenSession, Rejection, TransferResult
+from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerConnection
 from antientropy.replica.indexed import in_thread
 from antientropy.v1 import repair_pb2 as pb
@@ -235,8 +236,29 @@ class PeerClient:
             PeerError: The peer failed or violated the protocol.
         """
         message = pb.LocateRequest(session=self.session, body=request.encode())
-        response = await self._call_throttled("Locate", message, pb.LocateResponse)
-        return await in_thread(self._executor, self._decode_locate_response, response.body, request)
+        await self._wait_for_throttle(message.ByteSize())
+        attempt = 0
+        while True:
+            try:
+                body = await self._receive_locate_body(message, attempt)
+            except _RetryableError as error:
+                attempt = await self._back_off(error, attempt)
+            else:
+                self._deferred_bytes += len(body)
+                return await in_thread(self._executor, self._decode_locate_response, body, request)
+
+    async def _receive_locate_body(self, request: pb.LocateRequest, attempt: int) -> bytes:
+        assembler, body = Assembler(), None
+        with self._translate_errors():
+            async with aclosing(self._stream_responses("Locate", request, attempt)) as messages:
+                async for message in messages:
+                    if body is not None:
+                        raise PeerMessageError("the response continues after its last piece")
+                    piece = _expect_type(message, pb.LocateResponse)
+                    body = assembler.add(piece.body, is_last=not piece.has_more)
+            if body is None:
+                raise PeerMessageError("the response ends before its last piece")
+        return body
 
     def _decode_locate_response(self, body: bytes, request: LocateRequest) -> LocateReply:
         """Decode and validate a Locate response. This runs in a worker thread, because the body can reach 1 MiB."""
@@ -263,14 +285,19 @@ class PeerClient:
                 [token for token in tokens.tolist() if token not in completed_tokens], np.uint64
             )
             request = pb.FetchRequest(session=self.session, tokens=codec.encode_tokens(remaining_tokens))
+            assembler = Assembler()
             try:
                 async with aclosing(self._stream_responses("Fetch", request, attempt)) as messages:
                     async for message in messages:
-                        chunk = _expect_type(message, pb.RowColumns)
-                        if chunk.HasField("skipped"):
-                            with self._translate_errors():
-                                (skipped or SkippedRows()).update(codec.decode_skipped(chunk.skipped, requested_tokens))
-                            return
+                        piece = _expect_type(message, pb.RowColumns)
+                        with self._translate_errors():
+                            if piece.HasField("skipped"):
+                                (skipped or SkippedRows()).update(codec.decode_skipped(piece.skipped, requested_tokens))
+                                break
+                            chunk = assembler.add_chunk(piece)
+                        await self._wait_for_throttle(piece.ByteSize())
+                        if chunk is None:
+                            continue
                         chunk_rows = await in_thread(self._executor, self._decode_chunk, chunk, requested_tokens)
                         rows = [row for row in chunk_rows if row.key not in seen_keys]
                         if not rows:
@@ -279,11 +306,12 @@ class PeerClient:
                         # The last token is not complete yet, because the next chunk may contain more of its rows.
                         completed_tokens.update(row.token for row in rows if row.token != rows[-1].token)
                         attempt = 0
-                        await self._wait_for_throttle(message.ByteSize())
                         yield rows
             except _RetryableError as error:
                 attempt = await self._back_off(error, attempt)
             else:
+                with self._translate_errors():
+                    assembler.finish()
                 return
 
     def _decode_chunk(self, message: pb.RowColumns, requested_tokens: frozenset[int]) -> list[Row]:
@@ -303,7 +331,9 @@ class PeerClient:
             PeerError: The peer failed or violated the protocol.
         """
         request = pb.MeasureRequest(session=self.session, tokens=codec.encode_tokens(tokens))
-        response = await self._call_throttled("Measure", request, pb.MeasureResponse)
+        await self._wait_for_throttle(request.ByteSize())
+        response = await self._call_unary("Measure", request, pb.MeasureResponse)
+        self._deferred_bytes += response.ByteSize()
         with self._translate_errors():
             sums = codec.decode_sums(response)
             (skipped or SkippedRows()).update(codec.decode_skipped(response.skipped, tokens.tolist()))
@@ -343,23 +373,27 @@ class PeerClient:
     ) -> TransferResult:
         chunks = codec.encode_rows(make_rows())
         started_at = asyncio.get_running_loop().time()
-        rows_sent = row_bytes = find_bytes = 0
+        pieces_sent = rows_sent = row_bytes = find_bytes = 0
         sent_tokens: list[int] = []
         chunk = await in_thread(self._executor, next, chunks, None)
         if chunk is None:
             return TransferResult(0, 0)
 
         async def generate_requests() -> AsyncIterator[Message]:
-            nonlocal chunk, rows_sent, row_bytes, find_bytes
+            nonlocal chunk, pieces_sent, rows_sent, row_bytes, find_bytes
+            pacer = Pacer()
             while chunk is not None:
-                request = pb.PushRequest(session=0 if rows_sent else self.session, rows=chunk.message)
-                await self._wait_for_throttle(request.ByteSize())
-                yield request
+                for piece in pacer.split_chunk(chunk.message):
+                    request = pb.PushRequest(session=0 if pieces_sent else self.session, rows=piece)
+                    await self._wait_for_throttle(request.ByteSize())
+                    yield request
+                    pieces_sent += 1
+                    content_bytes = len(piece.content)
+                    row_bytes += content_bytes
+                    find_bytes += request.ByteSize() - content_bytes
+                    self._record_bytes(request.ByteSize() - content_bytes, content_bytes)
                 rows_sent += chunk.row_count
                 sent_tokens.extend(chunk.tokens)
-                row_bytes += chunk.row_bytes
-                find_bytes += request.ByteSize() - chunk.row_bytes
-                self._record_bytes(request.ByteSize() - chunk.row_bytes, chunk.row_bytes)
                 on_progress(rows_sent)
                 chunk = await in_thread(self._executor, next, chunks, None)
 
@@ -370,7 +404,9 @@ class PeerClient:
                 push_call = self._connection.request_stream(
                     "Push", generate_requests(), timeout_seconds, timeout_seconds
                 )
-                response = _expect_type(await self._wait_with_heartbeats(push_call, lambda: rows_sent), pb.PushResponse)
+                response = _expect_type(
+                    await self._wait_with_heartbeats(push_call, lambda: pieces_sent), pb.PushResponse
+                )
                 find_bytes += response.ByteSize()
                 self._record_bytes(response.ByteSize(), 0)
                 if response.rows_received != rows_sent or response.rows_applied > rows_sent:
@@ -444,13 +480,6 @@ class PeerClient:
         self._is_open = self._needs_close = False
         await self._call_unary("Close", pb.CloseRequest(session=self.session), pb.CloseResponse)
 
-    async def _call_throttled(self, method: str, request: Message, response_type: type[Response]) -> Response:
-        """Make a unary call whose request and response both count toward the bandwidth limit."""
-        await self._wait_for_throttle(request.ByteSize())
-        response = await self._call_unary(method, request, response_type)
-        self._deferred_bytes += response.ByteSize()
-        return response
-
     async def _wait_for_throttle(self, size_bytes: int) -> None:
         deferred_bytes, self._deferred_bytes = self._deferred_bytes, 0
         await self._throttle(deferred_bytes + size_bytes)
@@ -477,7 +506,7 @@ class PeerClient:
         find_bytes, row_bytes = request.ByteSize(), 0
         self._record_bytes(find_bytes, 0)
         timeout_seconds = limits.REPAIR_SECONDS_MAX
-        # Send reports its progress periodically, so only Fetch needs heartbeats to tell a slow peer from a dead one.
+        # Only Fetch waits for the throttle in silence, so only it needs heartbeats to tell a slow peer from a dead one.
         needs_heartbeats = method == "Fetch"
         stream = self._connection.response_stream(
             method, request, timeout_seconds, timeout_seconds if needs_heartbeats else self._config.rpc_timeout_seconds
@@ -510,13 +539,13 @@ class PeerClient:
         self._trace(CallTrace(self.endpoint, method, find_bytes, row_bytes, elapsed_seconds, attempt + 1))
 
     async def _wait_with_heartbeats(
-        self, step: Awaitable[Result], get_rows_sent: Callable[[], int] = lambda: 0
+        self, step: Awaitable[Result], get_progress: Callable[[], int] = lambda: 0
     ) -> Result:
-        """Await ``step`` while sending heartbeats, which distinguish a slow or throttled peer from a dead one.
+        """Await ``step``. While it makes no progress, heartbeats distinguish a slow or throttled peer from a dead one.
 
         Args:
             step: The operation to wait for.
-            get_rows_sent: A function that returns how many rows this side has sent. Any change counts as progress.
+            get_progress: A function that returns a number that changes with every message that the step sends.
 
         Returns:
             The result of ``step``.
@@ -526,16 +555,22 @@ class PeerClient:
         """
         clock = asyncio.get_running_loop().time
         task = asyncio.ensure_future(step)
-        last_rows_sent, last_progress_at = get_rows_sent(), clock()
+        last_progress, last_progress_at = get_progress(), clock()
         try:
             while not (await asyncio.wait({task}, timeout=self._config.rpc_timeout_seconds / 2))[0]:
-                if get_rows_sent() != last_rows_sent:
-                    last_rows_sent, last_progress_at = get_rows_sent(), clock()
+                # A peer that accepts rows is alive, even if heartbeats and gossip are late on a congested link.
+                if get_progress() != last_progress:
+                    last_progress, last_progress_at = get_progress(), clock()
+                    continue
                 if not self._is_alive() or clock() - last_progress_at >= limits.NO_PROGRESS_SECONDS_MAX:
                     detail = f"the row stream made no progress for {clock() - last_progress_at:.3g} s"
                     raise CallError(grpc.StatusCode.DEADLINE_EXCEEDED, detail)
                 heartbeat = pb.HeartbeatRequest(session=self.session)
-                await self._connection.unary("Heartbeat", heartbeat, self._config.rpc_timeout_seconds)
+                try:
+                    await self._connection.unary("Heartbeat", heartbeat, self._config.rpc_timeout_seconds)
+                except CallError:
+                    if not task.done() and get_progress() == last_progress:
+                        raise
             return task.result()
         finally:
             task.cancel()

@@ -254,13 +254,11 @@ def decode_tokens(tokens: bytes, token_range: TokenRange) -> NDArray[np.uint64]:
 
 @dataclass(frozen=True, slots=True)
 class EncodedChunk:
-    """An encoded chunk of rows, with its tokens, row count and payload size."""
+    """An encoded chunk of rows, with its tokens and row count."""
 
     message: pb.RowColumns
     tokens: list[int]
     row_count: int
-    row_bytes: int
-    """The total size of the keys and values."""
 
 
 def encode_rows(rows: Iterable[Row]) -> Iterator[EncodedChunk]:
@@ -303,7 +301,7 @@ def _encode_chunk(batch: RowBatch) -> EncodedChunk:
     )
     content = b"".join(batch.keys + batch.values)
     message = pb.RowColumns(columns=b"".join(columns), content=content)
-    return EncodedChunk(message, headers.tokens.tolist(), count, len(content))
+    return EncodedChunk(message, headers.tokens.tolist(), count)
 
 
 def _xor_digests(rows: RowDigests) -> bytes:

@@ -5,7 +5,7 @@ client uses one :class:`PeerConnection` per endpoint and calls methods by name, 
 :class:`PeerHandler`.
 
 Streams rely on HTTP/2 flow control. A slow receiver slows down the sender, and at most one window plus one message of
-each stream is in flight.
+each stream is in flight. :mod:`antientropy.repair.rpc.pacing` explains why both must be small on a slow link.
 """
 
 from __future__ import annotations
@@ -30,6 +30,11 @@ from peerkit.tls.credentials import Tls
 
 #: The full name of the gRPC service in ``repair.proto``.
 SERVICE_NAME: Final = "antientropy.v1.RepairPeerService"
+#: Keeps the window of a stream at 64 KiB. gRPC would otherwise let a peer send megabytes before anything is read, and
+#: close the connection because its own pings wait behind them.
+_CHANNEL_OPTIONS: Final[Mapping[str, Any]] = {"http2.bdp_probe": 0}
+#: A node copies from all sources concurrently, so their windows add up. Large pieces keep a fast link busy anyway.
+_COPY_CHANNEL_OPTIONS: Final[Mapping[str, Any]] = {**_CHANNEL_OPTIONS, "http2.lookahead_bytes": 8 * 1024}
 
 
 class MethodKind(Enum):
@@ -63,7 +68,7 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
             Method("Validate", MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
             Method("Confirm", MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
             Method("Compare", MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),
-            Method("Locate", MethodKind.UNARY, pb.LocateRequest, pb.LocateResponse),
+            Method("Locate", MethodKind.RESPONSE_STREAM, pb.LocateRequest, pb.LocateResponse),
             Method("Fetch", MethodKind.RESPONSE_STREAM, pb.FetchRequest, pb.RowColumns),
             Method("Push", MethodKind.REQUEST_STREAM, pb.PushRequest, pb.PushResponse),
             Method("Send", MethodKind.RESPONSE_STREAM, pb.SendRequest, pb.SendResponse),
@@ -225,23 +230,25 @@ class GrpcPeerTransport:
     """
 
     def __init__(self, tls: Tls | None = None) -> None:
-        self._channels = Channels(tls)
+        self._channels = Channels(tls, **_CHANNEL_OPTIONS)
+        self._copy_channels = Channels(tls, **_COPY_CHANNEL_OPTIONS)
 
     def connect(self, endpoint: str) -> GrpcConnection:
-        """Return a connection to the peer at ``endpoint``. All connections to one peer share a channel."""
-        return GrpcConnection(endpoint, self._channels)
+        """Return a connection to the peer at ``endpoint``. All calls to it, except Copy, share a channel."""
+        return GrpcConnection(endpoint, self._channels, self._copy_channels)
 
     async def close(self) -> None:
         """Close all channels. This is idempotent."""
-        await self._channels.close()
+        await asyncio.gather(self._channels.close(), self._copy_channels.close())
 
 
 class GrpcConnection:
     """A :class:`PeerConnection` that uses gRPC."""
 
-    def __init__(self, endpoint: str, channels: Channels) -> None:
+    def __init__(self, endpoint: str, channels: Channels, copy_channels: Channels) -> None:
         self._endpoint = endpoint
         self._channels = channels
+        self._copy_channels = copy_channels
 
     @property
     def endpoint(self) -> str:
@@ -272,8 +279,9 @@ class GrpcConnection:
             async with asyncio.timeout(message_timeout_seconds):
                 return call, await call.read()
 
+        channels = self._copy_channels if method == "Copy" else self._channels
         with _translate_errors(message_timeout_seconds), ExitStack() as calls:
-            async with self._channels.stream(self._endpoint, start, timeout_seconds) as started:
+            async with channels.stream(self._endpoint, start, timeout_seconds) as started:
                 call, message = started
                 while message is not grpc.aio.EOF:
                     yield message

@@ -103,6 +103,7 @@ async def run_session(client: PeerClient, local: Node) -> None:
 # --- each fault at each step ---
 
 METHODS = ["Compare", "Locate", "Push", "Fetch"]
+PIECE = bytes(limits.PIECE_BYTES_MIN)
 
 
 @pytest.mark.parametrize("is_request", [True, False], ids=["request", "response"])
@@ -219,9 +220,8 @@ async def test_replayed_messages_of_closed_session_have_no_effect(peers: PeerNet
         elif crossing.method == "Compare":
             await get_status_code(connection.unary("Compare", pb.CompareRequest.FromString(crossing.data), 5))
         elif crossing.method == "Locate":
-            statuses.add(
-                await get_status_code(connection.unary("Locate", pb.LocateRequest.FromString(crossing.data), 5))
-            )
+            stream = connection.response_stream("Locate", pb.LocateRequest.FromString(crossing.data), 5, 5)
+            statuses.add(await get_status_code(anext(stream)))
     assert statuses == {grpc.StatusCode.ABORTED}
     assert remote.rows() == rows
     assert (remote.service.session_count, remote.service.snapshot_count) == (0, 0)
@@ -450,7 +450,11 @@ async def locate(client: PeerClient) -> object:
         (fetch, [make_chunk(make_row(3))], "requested"),
         (fetch, [make_chunk(make_row(1)), make_chunk(make_row(2), make_row(3))], "requested|order"),
         (fetch, [pb.RowColumns(columns=make_chunk(make_row(1)).columns, content=b"another content")], "protocol"),
-        (fetch, [pb.RowColumns()], "count"),
+        (fetch, [pb.RowColumns()], "piece"),
+        (fetch, [pb.RowColumns(content=PIECE)], "piece"),
+        (fetch, [pb.RowColumns(content=PIECE)] * 300, "exceed"),
+        (locate, [pb.LocateResponse(body=PIECE, has_more=True)], "piece"),
+        (locate, [pb.LocateResponse(), pb.LocateResponse()], "continues"),
         (push, [pb.PushResponse(rows_received=2, rows_applied=1)], "acknowledgment"),
         (push, [pb.PushResponse()], "acknowledgment"),
         (push, [pb.PushResponse(rows_received=1, rows_applied=2)], "acknowledgment"),

@@ -45,7 +45,7 @@ def sort_by_token(rows: list[Row]) -> list[Row]:
 def encode_chunk(rows: list[Row]) -> pb.RowColumns:
     [chunk] = codec.encode_rows(rows)
     assert chunk.row_count == len(rows)
-    assert chunk.row_bytes == sum(len(row.key) + len(row.value) for row in rows)
+    assert len(chunk.message.content) == sum(len(row.key) + len(row.value) for row in rows)
     return chunk.message
 
 

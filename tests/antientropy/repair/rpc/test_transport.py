@@ -48,12 +48,12 @@ class EchoHandler:
     closed_streams: int = 0
 
     async def unary(self, method: str, request: Message, caller: str) -> Message:
-        assert isinstance(request, pb.HeartbeatRequest | pb.LocateRequest)
+        assert isinstance(request, pb.HeartbeatRequest | pb.MeasureRequest)
         assert caller
         self.sessions.append(request.session)
         await self._fail_or_hang()
-        if isinstance(request, pb.LocateRequest):
-            return pb.LocateResponse(body=request.body)
+        if isinstance(request, pb.MeasureRequest):
+            return pb.MeasureResponse(first_keys=[request.tokens])
         return pb.HeartbeatResponse()
 
     async def response_stream(self, method: str, request: Message, caller: str) -> AsyncGenerator[Message, None]:
@@ -155,8 +155,8 @@ async def fetch_chunks(connection: PeerConnection, timeout_seconds: float = 10.0
 
 
 async def test_unary_and_streaming_calls_are_delivered(harness: Harness) -> None:
-    response = await harness.connection.unary("Locate", pb.LocateRequest(session=2**64 - 1, body=b"where"), 10)
-    assert response == pb.LocateResponse(body=b"where")
+    response = await harness.connection.unary("Measure", pb.MeasureRequest(session=2**64 - 1, tokens=b"where"), 10)
+    assert response == pb.MeasureResponse(first_keys=[b"where"])
     assert harness.echo.sessions == [2**64 - 1]
     assert await fetch_chunks(harness.connection) == [0, 1, 2]
     harness.echo.sessions.clear()
@@ -272,7 +272,7 @@ async def test_slow_receiver_applies_backpressure(harness: Harness) -> None:
 
 async def test_oversized_message_is_rejected(harness: Harness) -> None:
     with pytest.raises(CallError) as caught:
-        await harness.connection.unary("Locate", pb.LocateRequest(body=bytes(5 * 1024 * 1024)), 10)
+        await harness.connection.unary("Measure", pb.MeasureRequest(tokens=bytes(5 * 1024 * 1024)), 10)
     assert caught.value.code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert not harness.echo.sessions
 
