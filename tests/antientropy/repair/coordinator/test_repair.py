@@ -7,7 +7,7 @@ import math
 import random
 import re
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Future
 from itertools import pairwise
 from pathlib import Path
@@ -796,17 +796,18 @@ async def test_overlapping_repair_waits_for_short_repair_on_same_node() -> None:
 
 
 def block_first_request(cluster: Cluster, method: str, reached: asyncio.Event, resume: asyncio.Event) -> None:
-    """Block the first `method` request on any node. Set `reached` when it arrives, and then wait for `resume`."""
+    """Block the first `method` stream on any node. Set `reached` when it arrives, and then wait for `resume`."""
     for node in cluster.nodes:
-        original = node.service.peer_service.unary
+        original = node.service.peer_service.response_stream
 
-        async def unary(name: str, request: object, caller: str, original: object = original) -> object:
+        async def respond(name: str, request: object, caller: str, original: Any = original) -> AsyncIterator[object]:
             if name == method and not reached.is_set():
                 reached.set()
                 await resume.wait()
-            return await original(name, request, caller)  # type: ignore[operator] # bound above
+            async for response in original(name, request, caller):
+                yield response
 
-        node.service.peer_service.unary = unary  # type: ignore[method-assign,assignment] # a spy
+        node.service.peer_service.response_stream = respond  # type: ignore[method-assign,assignment] # a spy
 
 
 async def test_competing_coordinators_back_off_and_all_succeed() -> None:
