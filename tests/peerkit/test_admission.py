@@ -56,7 +56,8 @@ class FakeServicer:
         return repair_pb2.PushResponse()
 
     # The generated registration function requires every method of the service.
-    Validate = Confirm = ExchangeRoster = Copy = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
+    Read = Write = Copy = Compare
+    Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
 class Harness:

@@ -104,6 +104,19 @@ async def test_small_partitions_share_a_commit() -> None:
         assert cluster[1].store.commit_count == commit_count + 1
 
 
+async def test_the_index_grows_before_the_rows_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with memory_cluster(fill(ROWS), MemoryRowStore()) as cluster:
+        service = cluster[1].service
+        depth = (await service.describe("kv")).tree_depth
+        gate, copy = Gate(cluster[0], monkeypatch), start_copy(cluster)
+        async with asyncio.timeout(10):
+            while (await service.describe("kv")).tree_depth == depth:
+                await asyncio.sleep(0.005)
+        gate.opened.set()
+        await copy
+        assert (await service.describe("kv")).root == (await cluster[0].service.describe("kv")).root
+
+
 async def test_a_partition_that_is_half_full_is_not_sent() -> None:
     missing = [row for row in ROWS if partition_of(row) == 7][1:]
     present = set(ROWS) - {*missing, next(row for row in ROWS if partition_of(row) == 8)}
