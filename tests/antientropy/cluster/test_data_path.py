@@ -152,9 +152,12 @@ async def test_rule_5_wiped_node_does_not_fill_from_less_than_a_read_quorum(clus
     with disable(cluster, "Write", 3):
         await cluster[1].put(KEY, b"only on 1 and 2")
         await asyncio.sleep(1)
-    await cluster.kill(1, 2)
+    await cluster.kill(1)
     del cluster.stores[1]
-    await cluster.start(1)
+    with patch("antientropy.cluster.handoff.find_pending_partitions", return_value=[]):
+        await cluster.start(1)
+        await asyncio.sleep(10)  # Node 1 enrolls with both holders.
+        await cluster.kill(2)
     with pytest.raises(ClusterError, match=cluster.endpoint(2)):
         await cluster[1].wait_ready(timeout_seconds=60)
     assert "missing" in cluster[1].gossiper.not_ready_reason()
