@@ -93,7 +93,7 @@ class LatePushBug(Rules):
 
 @pytest.mark.parametrize(
     ("bug", "first_seed"),
-    [(FenceOnlyUnknownKeysBug, 74), (MissingFenceBug, 0), (MissingStaleCheckBug, 48), (LatePushBug, 4)],
+    [(FenceOnlyUnknownKeysBug, 130), (MissingFenceBug, 1), (MissingStaleCheckBug, 177), (LatePushBug, 38)],
 )
 def test_random_histories_find_planted_bugs(bug: type[Rules], first_seed: int) -> None:
     """Random histories expose each planted bug. The search starts at `first_seed`, which is known to expose it."""
