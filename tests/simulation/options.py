@@ -101,12 +101,12 @@ LEADER_RATES: Final[Mapping[str, Rate]] = {
 STORE_ACTION_RATES: Final[Mapping[str, Rate]] = {
     "join": Rate(0.6, 0.05, 0.15),
     "decommission": Rate(0.5, 0.05, 0.2),
-    "change_factor": Rate(0.4, 0.05, 0.2),
-    "join_with_wrong_factor": Rate(0.1, 0.05, 0.1),
+    "change_factor": Rate(0.45, 0.08, 0.25),
+    "join_with_wrong_factor": Rate(0.12, 0.08, 0.2),
     "clock": Rate(0.3, 0.1, 0.5),
 }
 STORE_FAULT_RATES: Final[Mapping[str, Rate]] = {
-    "remove": Rate(0.3, 0.05, 0.15),
+    "remove": Rate(0.3, 0.08, 0.2),
     "replace": Rate(0.25, 0.05, 0.15),
     "wipe": Rate(0.3, 0.05, 0.2),
     "restore": Rate(0.3, 0.08, 0.2),

@@ -39,8 +39,12 @@ _REJECTION_SECONDS: Final = 10.0
 async def join(world: StoreWorld, _machine: StoreMachine, rng: Random, _seconds: float) -> None:
     """Add one or two nodes concurrently, some at addresses that other nodes have had."""
     machines = [world.add_machine() for _ in range(min(rng.choice([1, 1, 2]), _MEMBERS_MAX - len(world.members)))]
+    # A new node replaces the member that is listed at its address, which must not be one that has only moved.
+    host_ids = {machine.host_id for machine in world.members}
+    entries = [entry for machine in world.members for entry in machine.disk.roster.members.values()]
+    listed = {entry.endpoint for entry in entries if entry.host_id in host_ids}
     for machine in machines:
-        if world.free_endpoints and rng.random() < 0.7:
+        if world.free_endpoints and world.free_endpoints[-1] not in listed and rng.random() < 0.7:
             machine.endpoint = world.free_endpoints.pop()
     await asyncio.gather(*map(world.revive, machines))
 
@@ -62,11 +66,9 @@ async def change_factor(world: StoreWorld, machine: StoreMachine, rng: Random, _
     if not factors or world.factor_lock.locked():
         return
     async with world.factor_lock:
-        factor = oracle.requested_factor = rng.choice(factors)
-        oracle.factors.add(factor)
-        world.log(f"the factor is to be {factor}")
-        await world.operate(machine, "change of the factor", lambda node: node.set_replication_factor(factor))
-        oracle.requested_factor = None
+        with oracle.request_factor(factor := rng.choice(factors)):
+            world.log(f"the factor is to be {factor}")
+            await world.operate(machine, "change of the factor", lambda node: node.set_replication_factor(factor))
 
 
 async def join_with_wrong_factor(world: StoreWorld, _machine: StoreMachine, rng: Random, _seconds: float) -> None:
@@ -225,6 +227,7 @@ def _list_removed(world: StoreWorld) -> list[StoreMachine]:
 
 async def _crash_for_loss(world: StoreWorld, machine: StoreMachine) -> bool:
     """Kill the node, and return True if the cluster must now survive the loss of its disk."""
+    await world.hold_fault(1e-6)  # The fault phase may have ended while another loss was being repaired.
     await machine.crash()
     member = machine.disk.member
     is_staying = member is not None and not member.is_leaving and machine in world.members

@@ -21,7 +21,8 @@ member_forgotten
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from antientropy import Row
@@ -75,8 +76,7 @@ class Oracle:
         """The highest acknowledged version of each key."""
         self.factors = {factor}
         """The replication factors that some node may be using."""
-        self.requested_factor: int | None = None
-        """The replication factor of an operator's command that is in progress."""
+        self._is_factor_requested = False
         self.removable: set[str] = set()
         """The host IDs that an operator has tried to remove or replace."""
         self.on_transition: Callable[[Disk], None] = lambda _disk: None
@@ -115,6 +115,22 @@ class Oracle:
         members = [disk.member for disk in self._disks if disk.member and not (disk.is_lost or disk.is_backup)]
         patterns = set(zip(*(member.partitions for member in members), strict=True))
         return min((states.count(PartitionState.COMPLETE) for states in patterns), default=0) >= max(self.factors)
+
+    @contextmanager
+    def request_factor(self, factor: int) -> Iterator[None]:
+        """Count ``factor`` as being in use during an operator's command, and afterward if a roster has it."""
+        self.factors.add(factor)
+        self._is_factor_requested = True
+        try:
+            yield
+        finally:
+            self._is_factor_requested = False
+            self._update_factors()
+
+    def _update_factors(self) -> None:
+        rosters = [disk.roster for disk in self._disks if disk.roster.created_at and not disk.is_lost]
+        if rosters and not self._is_factor_requested:
+            self.factors = set().union(*(roster.factors for roster in rosters))
 
     # -- what clients see --------------------------------------------------------------------------------------------
 
@@ -190,9 +206,7 @@ class Oracle:
                 self.lose(other)
         if previous_member is not None and previous_member.partitions != member.partitions:
             self._record_transitions(disk, member, previous_states)
-        rosters = [other.roster for other in self._disks if other.roster.created_at and not other.is_lost]
-        if self.requested_factor is None and rosters and not any(other.is_changing_factor for other in rosters):
-            self.factors = {other.replication_factor for other in rosters}
+        self._update_factors()
         if self._loss_count and self.is_fully_replicated():
             self._loss_count = 0
 
