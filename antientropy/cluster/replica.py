@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Collection, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -40,6 +41,8 @@ Result = pb.OperationResults.Result
 #: How long a disk must go without errors before it counts as healthy again. On a disk that is nearly full, small writes
 #: succeed and large ones fail, which would otherwise make the node's health flap.
 _DISK_RECOVERY_SECONDS: Final = 10.0
+#: The metadata entry that is written to find out whether a disk works again.
+_PROBE_KEY: Final = "probe"
 _TOO_OLD_MESSAGE: Final = "a row is older than the last repair, and could resurrect deleted data; try again"
 
 
@@ -80,6 +83,16 @@ class LocalReplica:
     def disk_error(self) -> str:
         """The reason why writes to disk are failing, or an empty string if the disk is healthy."""
         return self._disk_error if asyncio.get_running_loop().time() < self._healthy_at else ""
+
+    async def probe_disk(self) -> None:
+        """Test a disk whose last commit failed. Otherwise the node would not be ready until a client writes."""
+        if (
+            self._healthy_at == math.inf
+            and asyncio.get_running_loop().time() >= self._failed_at + _DISK_RECOVERY_SECONDS
+        ):
+            with suppress(StoreError):
+                await in_thread(self._executor, self._store.write_metadata, _PROBE_KEY, b"")
+                self._healthy_at = self._failed_at + _DISK_RECOVERY_SECONDS
 
     async def close(self) -> None:
         """Commit the queued writes, and reject all further requests."""

@@ -84,6 +84,7 @@ class Reporter:
             values["LOAD"] = f"{await asyncio.to_thread(lambda: self._store.stored_bytes):.9e}"
             values[POSITION_KEY] = ring.marker.position
         await self._publish(values)
+        await self._replica.probe_disk()
 
     async def publish_position(self) -> None:
         """Publish the last position of the store before a shutdown, so that peers recognize every earlier backup."""

@@ -28,7 +28,7 @@ LARGE_FRACTION: Final = 0.15
 LARGE_NODES: Final = (10, 16)
 OVERLOAD_NODES: Final = (15, 40)
 #: The fraction of the store's seeds that have actions but no faults.
-FAULTLESS_FRACTION: Final = 0.2
+FAULTLESS_FRACTION: Final = 0.15
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,8 +99,8 @@ LEADER_RATES: Final[Mapping[str, Rate]] = {
 }
 #: The actions during which every request to the store must succeed.
 STORE_ACTION_RATES: Final[Mapping[str, Rate]] = {
-    "join": Rate(0.6, 0.05, 0.15),
-    "decommission": Rate(0.5, 0.05, 0.2),
+    "join": Rate(0.5, 0.05, 0.12),
+    "decommission": Rate(0.4, 0.05, 0.15),
     "change_factor": Rate(0.45, 0.08, 0.25),
     "join_with_wrong_factor": Rate(0.12, 0.08, 0.2),
     "clock": Rate(0.3, 0.1, 0.5),

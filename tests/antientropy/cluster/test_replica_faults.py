@@ -110,6 +110,16 @@ async def test_node_with_a_full_disk_coordinates_and_serves_reads_but_is_not_rea
     assert dict(nodes[1].gossiper.metrics.snapshot())["antientropy_commit_failures_total"] >= 2
 
 
+@on_machines
+async def test_node_is_ready_again_once_its_disk_works_even_if_no_client_writes(nodes: Machines) -> None:
+    await nodes.found()
+    with fill_disks(nodes, 1), patch.object(nodes[1].store, "write_metadata", side_effect=StoreFullError("disk full")):
+        await nodes[1].put(KEY, VALUE)
+        await asyncio.sleep(15)
+        assert nodes[1].gossiper.not_ready_reason()
+    await nodes.settle()
+
+
 @pytest.mark.parametrize("is_scan", [False, True], ids=["get", "scan"])
 @pytest.mark.parametrize("is_deletion", [False, True], ids=["value", "deletion"])
 @on_machines

@@ -50,12 +50,15 @@ async def join(world: StoreWorld, _machine: StoreMachine, rng: Random, _seconds:
 
 
 async def decommission(world: StoreWorld, machine: StoreMachine, rng: Random, seconds: float) -> None:
-    """Decommission the node, and often cancel that if it has not finished after a while."""
-    timeout_seconds = rng.choice([rng.uniform(0.1, 4.0), seconds])
+    """Decommission the node, after adding another if it is needed, and often cancel that after a while."""
+    if len(world.members) <= max(world.oracle.factors) < _MEMBERS_MAX:
+        await world.revive(world.add_machine())
+        await asyncio.sleep(rng.uniform(0.0, 2.0))
+    timeout_seconds = rng.choice([rng.uniform(0.1, 6.0), seconds])
     has_left = await world.operate(
         machine, "decommission", lambda node: node.decommission(timeout_seconds=timeout_seconds)
     )
-    if not has_left and rng.random() < 0.7:
+    if not has_left and rng.random() < 0.5:
         await world.operate(machine, "cancellation", ShardedNode.cancel_decommission)
 
 
@@ -271,7 +274,7 @@ async def restore(world: StoreWorld, machine: StoreMachine, rng: Random, seconds
     shutil.copytree(machine.gossip_directory, files, ignore=shutil.ignore_patterns("rows.commit"))
     await world.hold_fault(seconds)
     async with world.loss_lock:
-        if machine.disk is disk and await _crash_for_loss(world, machine):
+        if machine.disk is disk and disk.rows != rows and await _crash_for_loss(world, machine):
             machine.replace_disk()
             machine.disk.rows, machine.disk.metadata, machine.disk.roster = rows, metadata, roster
             machine.disk.received = {key: row.version for key, row in rows.items()}
