@@ -46,7 +46,7 @@ from antientropy.stores.base import RowHeader, RowReader
 from antientropy.stores.lmdb_records import REBUILD_ADVICE, DamageError, DamageGuard, Table
 from peerkit.files import FileLock
 
-STORE_FORMAT: Final = b"antientropy rows 4"
+STORE_FORMAT: Final = b"antientropy rows 5"
 FORMAT_KEY: Final = b"format"
 _DATABASE_NAMES: Final = (b"meta", b"rows", b"tombstones", b"metadata")
 DATABASES_MAX: Final = len(_DATABASE_NAMES)
