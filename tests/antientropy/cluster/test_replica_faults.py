@@ -14,7 +14,7 @@ from machines import REQUEST_TIMEOUT_SECONDS, Machines, on_machines
 from antientropy import MemoryRowStore, RequestError, Row
 from antientropy.core.versions import version_at
 from antientropy.errors import Reason, StoreFullError
-from antientropy.limits import VALUE_BYTES_MAX
+from antientropy.limits import QUEUED_BYTES_MAX, VALUE_BYTES_MAX
 
 KEY, VALUE = b"city", b"Paris"
 
@@ -180,6 +180,20 @@ async def test_concurrent_writes_share_commits_and_get_distinct_versions(nodes: 
     assert len({(key, version) for (key, _), version in zip(writes, versions, strict=True)}) == len(writes)
     newest = dict(write for _, write in sorted(zip(versions, writes, strict=True)))
     assert await asyncio.gather(*map(nodes[2].get, newest)) == list(newest.values())
+
+
+@on_machines
+async def test_write_is_rejected_immediately_if_the_queue_is_full(nodes: Machines) -> None:
+    await nodes.found()
+    nodes.cut_off([1], [2, 3])
+    value = bytes(VALUE_BYTES_MAX)
+    writes = [asyncio.create_task(nodes[1].put(KEY, value)) for _ in range(2 * QUEUED_BYTES_MAX // len(value))]
+    async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS / 2):
+        with fails_with(Reason.OVERLOADED):
+            await writes[-1]
+    for write in writes:
+        write.cancel()
+    await asyncio.gather(*writes, return_exceptions=True)
 
 
 @on_machines

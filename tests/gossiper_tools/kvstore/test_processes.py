@@ -260,6 +260,21 @@ def test_full_disk_fails_writes_but_the_node_stays_up(
     eventually(lambda: get_health_reason() == "")
 
 
+def test_node_whose_store_has_failed_exits_with_an_error(node_factory: NodeFactory) -> None:
+    node = node_factory()
+    with node.client() as client:
+        client.put(b"account", b"balance=1000")
+        with (node.data_dir / "rows" / "data.mdb").open("r+b") as file:
+            damaged = file.read().replace(b"balance=1000", b"balance=9000")
+            file.seek(0)
+            file.write(damaged)
+        with fails_with("storage"):
+            client.get(b"account")
+    assert node.wait() == 1
+    assert "corrupt" in node.log.splitlines()[-1]
+    assert "Traceback" not in node.log
+
+
 def test_interrupted_load_keeps_the_rows_already_written(shared_node: NodeProcess, eventually: Eventually) -> None:
     initial_row_count = shared_node.describe().row_count
     command = [sys.executable, "-m", "gossiper_tools.kvstore", "load", "-", "--node", shared_node.clients]
