@@ -110,7 +110,8 @@ def fill_random_fields(message: Message, rng: Random, valid_values: dict[str, li
 
 def generate_value(field: Any, rng: Random, valid_values: dict[str, list[Any]]) -> Any:
     is_bytes = field.type == FieldDescriptor.TYPE_BYTES
-    candidates = [value for value in valid_values.get(field.name, ()) if isinstance(value, bytes) == is_bytes]
+    kind: Any = bytes if is_bytes else str if field.type == FieldDescriptor.TYPE_STRING else int | float
+    candidates = [value for value in valid_values.get(field.name, ()) if isinstance(value, kind)]
     if candidates and rng.random() < 0.8:
         return rng.choice(candidates)
     match field.cpp_type:
@@ -242,6 +243,8 @@ def build_valid_values(node: KvStoreNode) -> dict[str, list[Any]]:
         "host_id": [gossiper.host_id, "x"],
         "as_of_ms": [gossiper.generation * 1000],
         "hops": [1, 2],
+        "view": [node.sharded.roster.views[0].digest],
+        "keys": [b"key"],
         "receiver": [""],
         "key": ["STATUS", b"key"],
     }

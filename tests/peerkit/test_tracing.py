@@ -26,7 +26,7 @@ async def test_client_requests_and_repairs_create_spans(tmp_path: Path, monkeypa
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer", provider.get_tracer)  # The global provider can be set only once.
     listeners: Any = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
-    config = KvStoreConfig(data_dir=tmp_path, replication_factor=1, interval_seconds=0.1, **listeners)
+    config = KvStoreConfig(data_dir=tmp_path, replication_factor=1, repair_period_seconds=0, **listeners)
     async with (
         KvStoreNode(config) as node,
         open_raw_channel(node.addresses.clients, node.gossiper.credentials) as channel,

@@ -104,7 +104,7 @@ def test_nodes_in_kubernetes_find_each_other(monkeypatch: pytest.MonkeyPatch) ->
     assert ports == {key: parse_endpoint(endpoint)[1] for key, endpoint in listeners.items()}
     assert config.advertise == f"kvstore-1.{name}.shop.svc:{ports['peers']}"
     assert list(parse_entries(config.seeds)) == [f"dns:{name}:{ports['peers']}"]
-    assert config.replication_factor == MANIFESTS["StatefulSet"]["spec"]["replicas"]
+    assert config.replication_factor is None, "the pods should still start after nodetool has changed the factor"
     assert POD["terminationGracePeriodSeconds"] > 2 * config.gossip_config().shutdown_grace_seconds
     paths = WebPage(Gossiper(GossipConfig(cluster_name="x", listen="127.0.0.1:0")))._routes
     probes = [CONTAINER[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")]

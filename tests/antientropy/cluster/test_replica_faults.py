@@ -47,7 +47,7 @@ async def scan(nodes: Machines, number: int) -> dict[bytes, bytes]:
 async def test_write_wins_over_every_acknowledged_one_whatever_the_clocks(nodes: Machines, skew_seconds: float) -> None:
     await nodes.found()
     nodes.machine(2).clock.jump_wall(skew_seconds)
-    versions = []
+    versions: list[int] = []
     for writer, absent in ((1, 2), (2, 1), (1, 2)):  # Each writer has missed the previous write.
         nodes.cut_off([writer], [absent])
         versions.append(await nodes[writer].put(KEY, b"%d" % len(versions)))
