@@ -10,6 +10,7 @@ Call these functions through the module instead of importing them, so that tests
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -83,6 +84,19 @@ def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int 
     digest = xxhash.xxh3_128_digest(head + xxhash.xxh3_128_digest(value), seed)
     first_byte = (digest[0] & 0x7F) | (0x80 if deleted else 0)
     return first_byte.to_bytes(1, "big") + digest[1:]
+
+
+def row_digests(
+    keys: Sequence[bytes], versions: NDArray[np.uint64], deleted: NDArray[np.bool_], values: Sequence[bytes]
+) -> NDArray[np.uint64]:
+    """Return the :func:`row_digest` of n rows as columns of shape (n, 2), without a Python call for each row."""
+    key_lengths = map(_KEY_LENGTH.pack, map(len, keys))
+    versions_and_flags = map(_VERSION_AND_FLAG.pack, versions.tolist(), deleted.tolist())
+    parts = zip(key_lengths, keys, versions_and_flags, map(xxhash.xxh3_128_digest, values), strict=True)
+    digests = digest_columns(b"".join(map(xxhash.xxh3_128_digest, map(b"".join, parts))))
+    digests[:, 0] &= np.uint64(2**63 - 1)
+    digests[deleted, 0] |= np.uint64(2**63)
+    return digests
 
 
 def digest_columns(digests: bytes) -> NDArray[np.uint64]:

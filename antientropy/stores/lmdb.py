@@ -126,7 +126,7 @@ class LmdbTransaction:
                 is_winner[position] = False
         added, removed = batch.headers.take(is_winner), decode_headers(replaced_keys, replaced_headers)
         flags = is_winner.tolist()
-        self._rows.put_many([*compress(db_keys, flags)], compress(payloads, flags))
+        self._rows.put_many([*compress(db_keys, flags)], [*compress(payloads, flags)])
         for index_key in encode_index_keys(removed):
             self._tombstones.delete(index_key)
         for index_key in encode_index_keys(added):

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, islice
+from operator import add
 from pathlib import Path
 from typing import Final
 
@@ -161,8 +162,8 @@ def decode_batch(db_keys: Sequence[bytes], payloads: Sequence[bytes]) -> RowBatc
 def encode_batch(batch: RowBatch) -> tuple[list[bytes], list[bytes]]:
     """Return the LMDB keys and the payloads of rows."""
     headers = batch.headers
-    db_keys = map(bytes.__add__, _pack_columns(headers.tokens), batch.keys)
-    return [*db_keys], [*map(bytes.__add__, _pack_columns(headers.versions, headers.digests), batch.values)]
+    db_keys = map(add, _pack_columns(headers.tokens), batch.keys)
+    return [*db_keys], [*map(add, _pack_columns(headers.versions, headers.digests), batch.values)]
 
 
 def encode_index_keys(rows: RowDigests) -> list[bytes]:

@@ -11,7 +11,8 @@ LMDB has no checksums, so two rules protect a store:
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Sequence
+from operator import add
 from pathlib import Path
 from typing import Final
 
@@ -97,12 +98,9 @@ class Table:
         """Store a record. The caller must have read `key` in this transaction, which verifies what is overwritten."""
         self._transaction.put(key, xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload, db=self._database)
 
-    def put_many(self, keys: Sequence[bytes], payloads: Iterable[bytes]) -> None:
+    def put_many(self, keys: Sequence[bytes], payloads: Sequence[bytes]) -> None:
         """Store records. The caller must have walked over their keys in this transaction, as for :meth:`put`."""
-        records = [
-            xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload
-            for key, payload in zip(keys, payloads, strict=True)
-        ]
+        records = map(add, map(xxh3_64_digest, payloads, map(xxh3_64_intdigest, keys)), payloads)
         with self._transaction.cursor(self._database) as cursor:
             cursor.putmulti(zip(keys, records, strict=True))
 

@@ -356,8 +356,7 @@ def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
         raise PeerMessageError(f"invalid chunk: a row is out of order or outside the range {token_range}")
     if len(set(keys)) != count:
         raise PeerMessageError("invalid chunk: it contains a duplicate key")
-    digests = b"".join(map(hashing.row_digest, keys, versions.tolist(), tombstone_flags.tolist(), values))
-    headers = RowDigests(tokens, versions, hashing.digest_columns(digests))
+    headers = RowDigests(tokens, versions, hashing.row_digests(keys, versions, tombstone_flags, values))
     if _xor_digests(headers) != data[end:]:
         raise PeerMessageError(f"a chunk of {count} rows does not match its digest")
     return RowBatch(keys, values, headers)
