@@ -53,7 +53,8 @@ async def decommission(world: StoreWorld, machine: StoreMachine, rng: Random, se
     """Decommission the node, after adding another if it is needed, and often cancel that after a while."""
     if len(world.members) <= max(world.oracle.factors) < _MEMBERS_MAX:
         await world.revive(world.add_machine())
-        await asyncio.sleep(rng.uniform(0.0, 2.0))
+        while len(machine.disk.roster.staying_members) <= max(world.oracle.factors):
+            await world.hold_fault(0.5)
     timeout_seconds = rng.choice([rng.uniform(0.1, 6.0), seconds])
     has_left = await world.operate(
         machine, "decommission", lambda node: node.decommission(timeout_seconds=timeout_seconds)
