@@ -27,7 +27,7 @@ SIMULATED: Final = ("cold_start", "detection", "spread", "convergence", "sharded
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
     *("exchange", "secret", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
-    *("sharded_repair", "sharded_join", "store", "refill", "tables", "processes", "footprint", "sharded_fill"),
+    *("sharded_repair", "sharded_join", "store", "tables", "processes", "footprint", "sharded_fill"),
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

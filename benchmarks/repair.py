@@ -35,9 +35,10 @@ import grpc.aio
 import numpy as np
 
 from antientropy import FixedMembership, LmdbRowStore, RepairConfig, RepairService, RepairState, Row, TokenRange
+from antientropy.core.versions import version_at, version_to_seconds
 from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
 from benchmarks.relay import Relay
-from benchmarks.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores, version_at, version_time
+from benchmarks.rows import KEY_BYTES, VALUE_BYTES, build_changes, build_row, create_stores
 
 KINDS: Final = ("missing", "updated")
 RUNS: Final = 5
@@ -84,7 +85,7 @@ class Replica:
         """Start the gRPC server and the repair service."""
         config = RepairConfig(
             version_at=version_at,
-            version_time=version_time,
+            version_time=version_to_seconds,
             purge_interval_seconds=PURGE_INTERVAL_SECONDS,
             plaintext=True,
         )

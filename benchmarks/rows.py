@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -11,6 +11,8 @@ from typing import Final
 import numpy as np
 
 from antientropy import LmdbRowStore, Row, token_of
+from antientropy.core.rows import RowBatch
+from antientropy.core.versions import version_at
 
 KEY_BYTES: Final = 16
 VALUE_BYTES: Final = 100
@@ -25,16 +27,6 @@ _BATCH_ROWS: Final = 10_000
 _RANDOM_BYTES: Final = Random(1).randbytes(1 << 16)
 
 
-def version_at(seconds: float) -> int:
-    """Return the version for a Unix time: milliseconds since the epoch, followed by a 16-bit counter."""
-    return int(seconds * 1000) << 16
-
-
-def version_time(version: int) -> float:
-    """Return the Unix time at which ``version`` was written."""
-    return (version >> 16) / 1000
-
-
 def build_row(number: int, version: int) -> Row:
     """Return row ``number`` with a value derived from ``version``."""
     offset = (number + version) % (len(_RANDOM_BYTES) - VALUE_BYTES)
@@ -44,16 +36,19 @@ def build_row(number: int, version: int) -> Row:
 
 
 def create_stores(paths: list[Path], rows: int) -> None:
-    """Create a store with the same rows at each path."""
+    """Write the same rows to the store at each path, which is created if it does not exist."""
     tokens = np.fromiter((token_of(b"user%012d" % number) for number in range(rows)), np.uint64, rows)
     ages = np.random.default_rng(1).integers(0, _THIRTY_DAYS_MS, rows).tolist()
     order = np.argsort(tokens).tolist()  # Inserting in token order is much faster.
-    with LmdbRowStore(paths[0], durable=False) as store:
+    with ExitStack() as stack:
+        stores = [stack.enter_context(LmdbRowStore(path, durable=False)) for path in paths]
         for start in range(0, rows, _BATCH_ROWS):
-            batch = order[start : start + _BATCH_ROWS]
-            store.apply([build_row(number, _LAST_WRITE_MS - ages[number] << 16 | number & 0xFFFF) for number in batch])
-    for path in paths[1:]:
-        shutil.copytree(paths[0], path)
+            numbers = order[start : start + _BATCH_ROWS]
+            batch = RowBatch.from_rows(
+                [build_row(number, _LAST_WRITE_MS - ages[number] << 16 | number & 0xFFFF) for number in numbers]
+            )
+            for store in stores:
+                store.apply_batch(batch)
 
 
 def build_changes(kind: str, count: int, offset: int, rows: int) -> tuple[list[Row], list[Row]]:

@@ -8,15 +8,16 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.cluster.ring import DIGEST_KEY
+from antientropy.core.rows import RowBatch
+from antientropy.core.versions import version_at
 from antientropy.repair.rpc.transport import GrpcPeerTransport
-from benchmarks.rows import build_row, version_at
+from benchmarks.rows import build_row
 from gossiper import AsyncGossiper, GossipConfig
 
 REPLICATION_FACTOR: Final = 3
@@ -43,7 +44,7 @@ class _Spy:
 
 
 class CountingStore(LmdbRowStore):
-    """A store that counts the rows that are read from it, even as digests, and the rows that repairs send to it."""
+    """A store that counts the rows that are read from it, even as digests, and the rows that handoffs send to it."""
 
     rows_read = 0
     rows_received = 0
@@ -53,6 +54,11 @@ class CountingStore(LmdbRowStore):
         batch = list(rows)
         self.rows_received += len(batch) * from_repair
         return super().apply(batch, from_repair=from_repair)
+
+    def apply_batch(self, batch: RowBatch) -> None:
+        """Store and count the rows of a bulk copy."""
+        self.rows_received += len(batch)
+        super().apply_batch(batch)
 
     def read(self, on_open: Callable[[], None] = lambda: None) -> Any:
         """Return a reader that counts everything that it yields."""
@@ -96,11 +102,12 @@ class Cluster:
     async def add_nodes(self, count: int, racks: int) -> None:
         """Add ``count`` nodes, which take turns among ``racks`` racks, and wait until the handoff has finished."""
         for number in range(len(self.nodes), len(self.nodes) + count):
-            config = replace(
-                GossipConfig.local(seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1])),
+            config = GossipConfig(
+                cluster_name="benchmark",
+                listen="127.0.0.1:0",
+                seeds=tuple(node.gossiper.endpoint for node in self.nodes[:1]),
                 host_id=generate_host_id(self._rng),
                 rack=f"rack{number % racks}",
-                interval_seconds=0.5,
                 acceptable_pause_seconds=60,  # All nodes share one interpreter.
             )
             self.stores.append(CountingStore(self._directory / str(number), durable=False))
@@ -111,7 +118,7 @@ class Cluster:
                 AsyncGossiper(config),
                 self.stores[-1],
                 replication_factor=REPLICATION_FACTOR,
-                config=RepairConfig(version_at=version_at, scrub_period_seconds=0),
+                config=RepairConfig(scrub_period_seconds=0),
                 schedule=SchedulerSettings(enabled=False),
                 transport=self.transports[-1],
             )
@@ -128,8 +135,8 @@ class Cluster:
             for node in self.nodes
         )
 
-    async def write(self, row_count: int) -> None:
-        """Write ``row_count`` rows to all of their replicas."""
+    async def load(self, row_count: int) -> None:
+        """Put ``row_count`` rows that are a minute old directly into the stores of all of their replicas."""
         version = version_at(time.time() - 60)
         for first in range(0, row_count, _BATCH_ROWS):
             batches: dict[str, list[Row]] = {node.gossiper.endpoint: [] for node in self.nodes}
@@ -138,5 +145,5 @@ class Cluster:
                 for endpoint in self.nodes[0].replicas(row.key):
                     batches[endpoint].append(row)
             for node in self.nodes:
-                await node.apply(batches[node.gossiper.endpoint])
+                await asyncio.to_thread(node.store.apply, batches[node.gossiper.endpoint], from_repair=True)
         assert sum(store.row_count for store in self.stores) == REPLICATION_FACTOR * row_count

@@ -18,8 +18,9 @@ from random import Random
 from typing import Final
 
 from antientropy import RepairState
+from antientropy.core.versions import version_at
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
-from benchmarks.rows import build_row, version_at
+from benchmarks.rows import build_row
 from benchmarks.sharded_cluster import Cluster
 
 NODES: Final = 6
@@ -52,11 +53,12 @@ async def measure(directory: Path, row_count: int) -> list[Json]:
         cluster = Cluster(stack, directory, Random(1))
         await cluster.add_nodes(NODES, racks=1)
         log_progress(f"writing {row_count:,} rows")
-        await cluster.write(row_count)
+        await cluster.load(row_count)
         cases = [await count_repair(cluster, name) for name in ("equal, first repair", "equal, second repair")]
         node = cluster.nodes[0]
         rows = (build_row(number, version_at(time.time() - 30)) for number in range(row_count))
-        await node.apply([next(row for row in rows if node.gossiper.endpoint in node.replicas(row.key))])
+        owned_row = next(row for row in rows if node.gossiper.endpoint in node.replicas(row.key))
+        node.store.apply([owned_row], from_repair=True)
         return [*cases, await count_repair(cluster, "one row differs")]
 
 

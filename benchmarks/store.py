@@ -1,9 +1,10 @@
 """Compare the key-value store with etcd, using three local nodes each and the same clients.
 
-Usage: ``python -m benchmarks.store [--seconds 9] [--clients 32] [--json]``
+Usage: ``python -m benchmarks.store [--seconds 9] [--clients 32] [--keys 10000] [--json]``
 
 Both systems use plaintext. A put is acknowledged once a majority has it on disk, and a get is linearizable. The
-measurements alternate so that both see the same machine load.
+measurements alternate so that both see the same machine load. A batch puts 100 random keys, and is a transaction only
+in etcd.
 
 Set ``ETCD`` to the etcd executable if it is not on the PATH (Debian provides it in ``etcd-server``). Without etcd,
 only the store is measured.
@@ -19,8 +20,9 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -40,13 +42,19 @@ from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster, stop_cluster
 
 NODES: Final = 3
-KEYS: Final = 10_000
 VALUE_BYTES: Final = 100
+BATCH_ROWS: Final = 100
 ROUNDS: Final = 3
-#: The put and get methods. Both systems use field 1 for the key and field 2 for the value. Write takes a list of pairs.
+#: The rows that are encoded before a measurement. The clients share the cores with the servers, so they must be cheap.
+_PREPARED_ROWS: Final = 100_000
+#: The method of each system and operation.
 _METHODS: Final = {
-    "kvstore": ("/kvstore.v1.KeyValueService/Write", "/kvstore.v1.KeyValueService/Get"),
-    "etcd": ("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"),
+    ("kvstore", "puts"): "/kvstore.v1.KeyValueService/Write",
+    ("kvstore", "gets"): "/kvstore.v1.KeyValueService/Get",
+    ("kvstore", "batches"): "/kvstore.v1.KeyValueService/Write",
+    ("etcd", "puts"): "/etcdserverpb.KV/Put",
+    ("etcd", "gets"): "/etcdserverpb.KV/Range",
+    ("etcd", "batches"): "/etcdserverpb.KV/Txn",
 }
 
 
@@ -101,21 +109,36 @@ def _encode_field(number: int, content: bytes) -> bytes:
     return bytes([number << 3 | 2, len(content)]) + content
 
 
-async def generate_load(cluster: Cluster, method: str, *, is_put: bool, clients: int, seconds: float) -> Json:
+def _encode_request(method: str, keys: Sequence[bytes], value: bytes) -> bytes:
+    """Encode a request. Both systems use field 1 for the key and field 2 for the value."""
+    if method.endswith(("Get", "Range")):
+        return _encode_field(1, keys[0])
+    pairs = [_encode_field(1, key) + _encode_field(2, value) for key in keys]
+    if method.endswith("Write"):
+        return b"".join(_encode_field(1, pair) for pair in pairs)
+    if method.endswith("Txn"):  # Each put is the `request_put` of one `success` operation.
+        return b"".join(_encode_field(2, _encode_field(2, pair)) for pair in pairs)
+    return pairs[0]
+
+
+async def generate_load(cluster: Cluster, operation: str, *, clients: int, key_count: int, seconds: float) -> Json:
     """Run ``clients`` concurrent clients that each call one node in a loop. Return throughput, latency and CPU time."""
     channels = [grpc.aio.insecure_channel(address) for address in cluster.addresses]
-    value = _encode_field(2, Random(1).randbytes(VALUE_BYTES)) if is_put else b""
+    method, rng = _METHODS[cluster.name, operation], Random(1)
+    value, rows_per_request = rng.randbytes(VALUE_BYTES), BATCH_ROWS if operation == "batches" else 1
+    requests = cycle(
+        [
+            _encode_request(method, [b"key%d" % n for n in rng.sample(range(key_count), rows_per_request)], value)
+            for _ in range(_PREPARED_ROWS // rows_per_request)
+        ]
+    )
     latencies: list[float] = []
     deadline = 0.0
 
     async def run_client(number: int) -> None:
-        rng = Random(number)
         call: Callable[..., Any] = channels[number % NODES].unary_unary(method)
         while (start_time := time.monotonic()) < deadline:
-            request = _encode_field(1, b"key%d" % rng.randrange(KEYS)) + value
-            await call(
-                _encode_field(1, request) if method.endswith("Write") else request, timeout=30, wait_for_ready=True
-            )
+            await call(next(requests), timeout=30, wait_for_ready=True)
             latencies.append(time.monotonic() - start_time)
 
     for is_warm_up in (True, False):
@@ -127,29 +150,22 @@ async def generate_load(cluster: Cluster, method: str, *, is_put: bool, clients:
     for channel in channels:
         await channel.close()
     return {
-        "per_second": len(latencies) / elapsed,
+        "per_second": len(latencies) * rows_per_request / elapsed,
         "median_ms": statistics.median(latencies) * 1000,
         "server_cpu_ms": cpu / len(latencies) * 1000,
     }
 
 
-def measure(clusters: Sequence[Cluster], *, clients: int, seconds: float) -> list[Json]:
+def measure(clusters: Sequence[Cluster], *, clients: int, key_count: int, seconds: float) -> list[Json]:
     """Return the median results of several rounds, alternating between the clusters."""
     results = []
-    for operation, is_put, count in (
-        ("puts", True, clients),
-        ("gets", False, clients),
-        ("puts", True, 1),
-        ("gets", False, 1),
-    ):
+    for operation, count in ("puts", clients), ("gets", clients), ("puts", 1), ("gets", 1), ("batches", clients):
         rounds: dict[str, list[Json]] = {cluster.name: [] for cluster in clusters}
         for _ in range(ROUNDS):
             for cluster in clusters:
                 log_progress(f"{cluster.name}: {operation} with {count} clients")
-                method = _METHODS[cluster.name][0 if is_put else 1]
-                rounds[cluster.name].append(
-                    asyncio.run(generate_load(cluster, method, is_put=is_put, clients=count, seconds=seconds / ROUNDS))
-                )
+                load = generate_load(cluster, operation, clients=count, key_count=key_count, seconds=seconds / ROUNDS)
+                rounds[cluster.name].append(asyncio.run(load))
         for name, runs in rounds.items():
             medians = {key: statistics.median(run[key] for run in runs) for key in runs[0]}
             results.append({"cluster": name, "what": operation, "clients": count, **medians})
@@ -161,29 +177,22 @@ def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("--seconds", type=float, default=9.0, help="duration of each case (default: %(default)s)")
     parser.add_argument("--clients", type=int, default=32, help="number of concurrent clients (default: %(default)s)")
+    parser.add_argument("--keys", type=int, default=10_000, help="number of distinct keys (default: %(default)s)")
     options = parser.parse_args()
     program = os.environ.get("ETCD") or shutil.which("etcd")
-    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, store_cluster(Path(directory)) as kvstore:
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, ExitStack() as stack:
+        clusters = [stack.enter_context(store_cluster(Path(directory)))]
         if program is None:
             report_skip("etcd", "it is not installed; install it, or set ETCD to its path")
-            results = measure([kvstore], clients=options.clients, seconds=options.seconds)
         else:
-            with etcd_cluster(program, Path(directory)) as etcd:
-                results = measure([kvstore, etcd], clients=options.clients, seconds=options.seconds)
-    rows = [
-        (
-            result["what"],
-            result["clients"],
-            result["cluster"],
-            result["per_second"],
-            result["median_ms"],
-            result["server_cpu_ms"],
-        )
-        for result in results
-    ]
-    text = format_table(
-        ["operation", "clients", "system", "per second", "median, ms", "server CPU per request, ms"], rows
-    )
+            clusters.append(stack.enter_context(etcd_cluster(program, Path(directory))))
+        results = measure(clusters, clients=options.clients, key_count=options.keys, seconds=options.seconds)
+    etcd_rates = {(case["what"], case["clients"]): case["per_second"] for case in results if case["cluster"] == "etcd"}
+    for case in results:
+        case["ratio"] = case["per_second"] / etcd_rates[case["what"], case["clients"]] if etcd_rates else "-"
+    columns = {"what": "operation", "clients": "clients", "cluster": "system", "per_second": "rows per second"}
+    columns |= {"ratio": "relative to etcd", "median_ms": "median, ms", "server_cpu_ms": "server CPU per request, ms"}
+    text = format_table(list(columns.values()), [[case[key] for key in columns] for case in results])
     version = program and subprocess.check_output([program, "--version"], text=True).splitlines()[0].split()[-1]
     if version:
         text += f"\n\nThe version of etcd is {version}."

@@ -73,7 +73,7 @@ def test_footprint_of_a_member_is_compared_with_a_bare_server() -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     with store.store_cluster(tmp_path) as cluster:
-        results = store.measure([cluster], clients=2, seconds=0.3)
+        results = store.measure([cluster], clients=2, key_count=1000, seconds=0.3)
     assert min(result["per_second"] for result in results) > 0
 
 
@@ -110,8 +110,9 @@ def test_equal_shards_are_repaired_without_reading_rows() -> None:
     assert unequal["rows_read"] > 0
 
 
-def test_seventh_node_receives_little_more_than_it_owns() -> None:
-    (case,) = run_benchmark("sharded_join", "--rows", "50", "--racks", "3", "--sets", "5")["cases"]
+def test_growing_from_three_to_six_nodes_takes_few_calls() -> None:
+    (case,) = run_benchmark("sharded_join", "--cases", "1", "--sets", "5")["cases"]
+    assert 0 < case["calls"] <= 600
     assert 1 <= case["ratio"] <= 1.2
 
 
@@ -123,18 +124,13 @@ def test_no_node_owns_much_more_than_its_share() -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_empty_shard_replica_is_filled_and_restarted() -> None:
     result = run_benchmark("sharded_fill", "--rows", "2000")
-    assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"]) > 0
+    assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"], result["put_ms"]) > 0
 
 
 def test_tables_are_compared_and_repaired() -> None:
     result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--cases", "3", "--without-peers")
     assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200]
     assert all(case["client_mb"] < 300 for case in result["cases"])
-
-
-def test_node_bootstraps_after_losing_its_rows() -> None:
-    result = run_benchmark("refill", "--rows", "2000", "--turns", "1")
-    assert result["rows_per_second"] > 0 < result["write_ms"]
 
 
 def test_rumours_are_faster_than_digests() -> None:
