@@ -91,7 +91,8 @@ class Batcher(Generic[Request, Response]):
                 if len(self._queue) < self._expected_count:
                     self._batch_ready.clear()
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(self._batch_ready.wait(), self._linger_seconds)
+                        async with asyncio.timeout(self._linger_seconds):
+                            await self._batch_ready.wait()
                 started_at, batch = now(), self._take_batch()
                 if batch:
                     await self._process_batch([request for request, _ in batch], [future for _, future in batch])

@@ -193,10 +193,18 @@ class RowBatch:
     @classmethod
     def from_rows(cls, rows: Sequence[Row]) -> RowBatch:
         """Return `rows` as columns."""
-        headers = RowDigests.from_lists(
-            [row.token for row in rows], [row.version for row in rows], [row.digest for row in rows]
-        )
-        return cls([row.key for row in rows], [row.value for row in rows], headers)
+        keys, values, versions = [row.key for row in rows], [row.value for row in rows], [row.version for row in rows]
+        digests = list(map(hashing.row_digest, keys, versions, [row.deleted for row in rows], values))
+        return cls(keys, values, RowDigests.from_lists(list(map(hashing.token_of, keys)), versions, digests))
+
+    @classmethod
+    def from_winners(cls, rows: Iterable[Row]) -> RowBatch:
+        """Return the winning row of each key among `rows`, which may be in any order."""
+        winners: dict[bytes, Row] = {}
+        for row in rows:
+            if row.key not in winners or row.wins_over(winners[row.key]):
+                winners[row.key] = row
+        return cls.from_rows([winners[key] for key in sorted(winners, key=hashing.token_of)])
 
     @classmethod
     def concatenate(cls, parts: Sequence[RowBatch]) -> RowBatch:

@@ -11,7 +11,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
-from itertools import dropwhile, islice, takewhile
+from itertools import chain, dropwhile, islice, takewhile
 from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -227,6 +227,14 @@ class RowStore(ABC):
             for token, key in keys:
                 yield next((row for row in reader.rows_at([token]) if row.key == key), None)
 
+    def _find_versions(self, tokens: Sequence[int], keys: Sequence[bytes]) -> list[int]:
+        """Return the stored version of each key, or 0 if it has no row."""
+        return [0 if row is None else row.version for row in self._find_rows(zip(tokens, keys, strict=True))]
+
+    def _put_all(self, transaction: StoreTransaction, rows: Iterable[Row]) -> Changes:
+        """Store the ``rows`` that win, in any order, and return the changes."""
+        return _put_each(transaction, rows)
+
     def _iter_rows(self, token_range: TokenRange) -> Generator[Row, None, None]:
         """Yield the verified rows of a range, ordered by token and key."""
         with closing(self.read()) as reader:
@@ -331,11 +339,10 @@ class RowStore(ABC):
         Raises:
             StoreError: The read failed.
         """
-        tokens = [hashing.token_of(key) for key in keys]
-        versions = [0 if row is None else row.version for row in self._find_rows(zip(tokens, keys, strict=True))]
+        tokens = list(map(hashing.token_of, keys))
+        versions = self._find_versions(tokens, keys)
         # The fence is read last, so that it covers a tombstone that was purged during the lookups.
-        get_write_fence = self._watermarks.get_write_fence
-        return [max(version, get_write_fence(token)) for token, version in zip(tokens, versions, strict=True)]
+        return list(map(max, versions, map(self._watermarks.get_write_fence, tokens)))
 
     def scan(
         self,
@@ -402,11 +409,11 @@ class RowStore(ABC):
         """
         incoming_rows = self._check_rows(rows)
         if from_repair and self._slices_repair_writes:
-            return self._fair_lock.write(incoming_rows, lambda slice_rows: self._write_rows(repair_rows=slice_rows)[0])
+            return self._fair_lock.write(incoming_rows, lambda part: self._write_rows(_put_each, repair_rows=part)[0])
         with self._fair_lock.hold():
             if from_repair:
-                return self._write_rows(repair_rows=incoming_rows)[0]
-            return self._write_rows(incoming_rows)[0]
+                return self._write_rows(_put_each, repair_rows=incoming_rows)[0]
+            return self._write_rows(_put_each, incoming_rows)[0]
 
     def write(self, rows: Iterable[Row], write_backs: Iterable[Row] = ()) -> list[Row]:
         """Store the rows that win over the stored ones in one durable transaction, and return the rejected rows.
@@ -431,57 +438,50 @@ class RowStore(ABC):
         with self._fair_lock.hold():
             is_expired = self._watermarks.is_expired
             needed_write_backs = [
-                (header, row)
-                for header, row in checked_write_backs
-                if not (row.deleted and is_expired(header.token, header.version))
+                row for row in checked_write_backs if not (row.deleted and is_expired(row.token, row.version))
             ]
-            return self._write_rows(checked_rows, needed_write_backs)[1]
+            return self._write_rows(self._put_all, checked_rows, needed_write_backs)[1]
 
-    def _check_rows(self, rows: Iterable[Row]) -> list[tuple[RowHeader, Row]]:
-        """Validate all rows, and pair each with its header."""
-        checked_rows = []
-        for row in rows:
+    def _check_rows(self, rows: Iterable[Row]) -> list[Row]:
+        """Return the rows after validating all of them."""
+        checked_rows = list(rows)
+        for row in checked_rows:
             check_row(row, self.value_bytes_max)
-            checked_rows.append((RowHeader(row.token, row.key, row.version, row.digest), row))
         return checked_rows
 
     def _write_rows(
         self,
-        rows: Iterable[tuple[RowHeader, Row]] = (),
-        write_backs: Iterable[tuple[RowHeader, Row]] = (),
-        repair_rows: Iterable[tuple[RowHeader, Row]] = (),
+        put: Callable[[StoreTransaction, Iterable[Row]], Changes],
+        rows: Iterable[Row] = (),
+        write_backs: Iterable[Row] = (),
+        repair_rows: Iterable[Row] = (),
     ) -> tuple[int, list[Row]]:
-        """Write the winning rows in one transaction, and return their number and the rejected rows. Hold the lock."""
-        added: list[RowHeader] = []
-        removed: list[RowHeader] = []
+        """Pass the rows that are not rejected to `put` in one transaction. The caller holds the lock.
+
+        Returns:
+            The number of rows that were stored, and the rejected rows.
+        """
         rejected: list[Row] = []
         watermarks, next_commit_count = self._watermarks, self.commit_count + 1
+
+        def admit(candidates: Iterable[Row], is_too_old: Callable[[int, int], bool]) -> Iterator[Row]:
+            for row in candidates:
+                token = hashing.token_of(row.key)
+                if watermarks.is_closed(token):
+                    rejected.append(row)
+                elif not is_too_old(token, row.version):
+                    yield row
+                elif _is_newer(row.version, row.digest, transaction.get_header(token, row.key)):
+                    rejected.append(row)
+
         with self._begin_write() as transaction:
-            for checked_rows, is_too_old in (
-                (rows, watermarks.is_fenced),
-                (write_backs, watermarks.is_expired),
-                (repair_rows, None),
-            ):
-                for header, row in checked_rows:
-                    token, key, version, digest = header
-                    if is_too_old is not None and watermarks.is_closed(token):
-                        rejected.append(row)
-                        continue
-                    previous = transaction.get_header(token, key)
-                    if previous is not None and (version, digest) <= (previous.version, previous.digest):
-                        continue
-                    if is_too_old is not None and is_too_old(token, version):
-                        rejected.append(row)
-                        continue
-                    transaction.put(header, row, previous)
-                    added.append(header)
-                    if previous is not None:
-                        removed.append(previous)
-            if added:
+            admitted = chain(admit(rows, watermarks.is_fenced), admit(write_backs, watermarks.is_expired), repair_rows)
+            changes = put(transaction, admitted)
+            if changes:
                 self._save_commit_count(transaction, next_commit_count)
         self._rows_rejected += len(rejected)
-        self._report_commit(_list_changes(added, removed), next_commit_count)
-        return len(added), rejected
+        self._report_commit(changes, next_commit_count)
+        return int(np.count_nonzero(changes.signs > 0)), rejected
 
     def set_commit_hook(self, hook: Callable[[], None]) -> None:
         """Set the function to call after each transaction that writes or removes rows, even if it changed none.
@@ -504,9 +504,9 @@ class RowStore(ABC):
             self._report_commit(_list_changes([], headers), next_commit_count)
         return headers
 
-    def _report_commit(self, changes: Changes | None, next_commit_count: int) -> None:
+    def _report_commit(self, changes: Changes, next_commit_count: int) -> None:
         """Call the listener and the commit hook after a transaction. The caller holds the lock."""
-        if changes is not None:
+        if changes:
             self._commit_count = next_commit_count
             if self._listener is not None:
                 self._listener(changes)
@@ -631,9 +631,28 @@ class RowStore(ABC):
             return reader
 
 
-def _list_changes(added: list[RowHeader], removed: list[RowHeader]) -> Changes | None:
+def _is_newer(version: int, digest: bytes, stored: RowHeader | None) -> bool:
+    return stored is None or (version, digest) > (stored.version, stored.digest)
+
+
+def _put_each(transaction: StoreTransaction, rows: Iterable[Row]) -> Changes:
+    """Store each row that wins before the next one is taken from `rows`, and return the changes."""
+    added: list[RowHeader] = []
+    removed: list[RowHeader] = []
+    for row in rows:
+        header = RowHeader(row.token, row.key, row.version, row.digest)
+        previous = transaction.get_header(header.token, header.key)
+        if _is_newer(header.version, header.digest, previous):
+            transaction.put(header, row, previous)
+            added.append(header)
+            if previous is not None:
+                removed.append(previous)
+    return _list_changes(added, removed)
+
+
+def _list_changes(added: list[RowHeader], removed: list[RowHeader]) -> Changes:
     if not added and not removed:
-        return None
+        return Changes.from_added(RowDigests.empty())
     tokens, _, versions, digests = zip(*added, *removed, strict=True)
     return Changes.from_lists(tokens, versions, digests, [1] * len(added) + [-1] * len(removed))
 

@@ -6,13 +6,12 @@ LMDB allows one writer and any number of readers at a time. :mod:`antientropy.st
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from itertools import compress, groupby
-from operator import itemgetter
+from itertools import compress
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Final, cast
 
 import lmdb
 import numpy as np
@@ -115,36 +114,19 @@ class LmdbTransaction:
     def put_batch(self, batch: RowBatch) -> Changes:
         """Store the rows that win over the stored ones, and return the changes."""
         db_keys, payloads = encode_batch(batch)
-        is_winner = np.ones(len(batch), np.bool_)
-        replaced_keys, replaced_headers = [], []
-        for position, stored_header in self._find_stored(db_keys):
-            # The version and the digest are big-endian, so their bytes compare as they do.
-            if payloads[position][: ROW_HEADER.size] > stored_header:
-                replaced_keys.append(db_keys[position])
-                replaced_headers.append(stored_header)
-            else:
-                is_winner[position] = False
-        added, removed = batch.headers.take(is_winner), decode_headers(replaced_keys, replaced_headers)
-        flags = is_winner.tolist()
-        self._rows.put_many([*compress(db_keys, flags)], [*compress(payloads, flags)])
+        stored = self._rows.get_many(db_keys)
+        # A payload starts with the version and the digest. They are big-endian, so their bytes compare as they do.
+        flags = [payload > stored.get(db_key, b"") for db_key, payload in zip(db_keys, payloads, strict=True)]
+        winning_keys = list(compress(db_keys, flags))
+        replaced_keys = [db_key for db_key in winning_keys if db_key in stored]
+        added = batch.headers.take(np.array(flags, np.bool_))
+        removed = decode_headers(replaced_keys, [stored[db_key] for db_key in replaced_keys])
+        self._rows.put_many(winning_keys, list(compress(payloads, flags)))
         for index_key in encode_index_keys(removed):
             self._tombstones.delete(index_key)
         for index_key in encode_index_keys(added):
             self._tombstones.replace(index_key, b"")
         return Changes.concatenate([Changes.from_added(added), Changes.from_removed(removed)])
-
-    def _find_stored(self, db_keys: list[bytes]) -> Iterator[tuple[int, bytes]]:
-        """Yield the position and the stored header of each key that is stored.
-
-        One walk replaces a lookup for each key, because a bucket that is being copied has few rows. Each bucket has its
-        own walk, since those in between may be full.
-        """
-        positions = dict(zip(db_keys, range(len(db_keys)), strict=True))
-        for _, group in groupby(db_keys, itemgetter(0)):
-            bucket_keys = list(group)
-            for db_key, payload in self._rows.walk(min(bucket_keys), max(bucket_keys) + b"\0"):
-                if db_key in positions:
-                    yield positions[db_key], payload[: ROW_HEADER.size]
 
     def delete_first(self, token_range: TokenRange) -> tuple[Changes, bool]:
         """Remove the first rows of a range. Return the changes, and whether more rows may be left."""
@@ -327,13 +309,16 @@ class LmdbRowStore(RowStore):
         with self._fair_lock.hold():
             with self._begin_write() as transaction:
                 changes = transaction.put_batch(batch)
-            self._report_commit(changes or None, self.commit_count)
+            self._report_commit(changes, self.commit_count)
+
+    def _put_all(self, transaction: StoreTransaction, rows: Iterable[Row]) -> Changes:
+        return cast("LmdbTransaction", transaction).put_batch(RowBatch.from_winners(rows))
 
     def _drop_slice(self, token_range: TokenRange) -> tuple[int, int | None]:
         with self._fair_lock.hold():
             with self._begin_write() as transaction:
                 changes, has_more = transaction.delete_first(token_range)
-            self._report_commit(changes or None, self.commit_count)
+            self._report_commit(changes, self.commit_count)
         return len(changes), int(changes.tokens[-1]) if has_more else None
 
     def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
@@ -368,6 +353,12 @@ class LmdbRowStore(RowStore):
                 db_key = encode_row_key(token, key)
                 payload = table.get(db_key) if 0 < len(key) <= KEY_BYTES_MAX else None
                 yield None if payload is None else decode_row(db_key, payload)
+
+    def _find_versions(self, tokens: Sequence[int], keys: Sequence[bytes]) -> list[int]:
+        db_keys = list(map(encode_row_key, tokens, keys))
+        with self._read_table(self._databases.rows) as table:
+            stored = table.get_many([db_key for db_key in db_keys if len(db_key) <= TOKEN.size + KEY_BYTES_MAX])
+        return [ROW_HEADER.unpack_from(stored[db_key])[0] if db_key in stored else 0 for db_key in db_keys]
 
     def _iter_rows(self, token_range: TokenRange) -> Generator[Row, None, None]:
         span = encode_span(token_range.first, token_range.last)

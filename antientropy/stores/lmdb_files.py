@@ -168,7 +168,10 @@ def encode_batch(batch: RowBatch) -> tuple[list[bytes], list[bytes]]:
 
 def encode_index_keys(rows: RowDigests) -> list[bytes]:
     """Return the sorted keys that the tombstones among `rows` have in the tombstone index."""
-    tombstones = rows.take(rows.tombstones)
+    is_tombstone = rows.tombstones
+    if not is_tombstone.any():
+        return []
+    tombstones = rows.take(is_tombstone)
     return sorted(_pack_columns(tombstones.versions, tombstones.tokens, tombstones.digests))
 
 

@@ -11,6 +11,7 @@ LMDB has no checksums, so two rules protect a store:
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Generator, Sequence
 from operator import add
 from pathlib import Path
@@ -66,13 +67,23 @@ class Table:
         if record is not None:
             return verify_record(key, record)
         with self._transaction.cursor(self._database) as cursor:
-            if cursor.set_range(key):
-                next_key, record = cursor.item()
-                verify_record(next_key, record)
-                if next_key <= key:
-                    raise DamageError("the records are out of order")
-            _step_back(cursor, key)
+            _verify_gap(cursor, key)
         return None
+
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the payloads of those `keys` that are stored, by key.
+
+        Raises:
+            DamageError: A record is damaged, or a key is not found and one of its neighbors is damaged.
+        """
+        with self._transaction.cursor(self._database) as cursor:
+            payloads = {key: verify_record(key, record) for key, record in cursor.getmulti(keys)}
+            missing_keys = sorted(key for key in keys if key not in payloads)
+            position = 0
+            # The keys that are missing between the same two records share one check, as most keys of a bulk copy do.
+            while position < len(missing_keys) and (next_key := _verify_gap(cursor, missing_keys[position])):
+                position = bisect_left(missing_keys, next_key, position)
+        return payloads
 
     def walk(self, start: bytes = b"\0", end: bytes | None = None) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield the keys and payloads from `start` up to but excluding `end`. Do not resume this after a write.
@@ -99,7 +110,7 @@ class Table:
         self._transaction.put(key, xxh3_64_digest(payload, xxh3_64_intdigest(key)) + payload, db=self._database)
 
     def put_many(self, keys: Sequence[bytes], payloads: Sequence[bytes]) -> None:
-        """Store records. The caller must have walked over their keys in this transaction, as for :meth:`put`."""
+        """Store records. The caller must have read their keys in this transaction, as for :meth:`put`."""
         records = map(add, map(xxh3_64_digest, payloads, map(xxh3_64_intdigest, keys)), payloads)
         with self._transaction.cursor(self._database) as cursor:
             cursor.putmulti(zip(keys, records, strict=True))
@@ -130,6 +141,25 @@ class Table:
         """Remove a record that must be stored."""
         self.require(key)
         self._transaction.delete(key, db=self._database)
+
+
+def _verify_gap(cursor: lmdb.Cursor[bytes], key: bytes) -> bytes | None:
+    """Verify the records on both sides of a key that was not found.
+
+    Returns:
+        The next key that is stored, or None if there is none.
+
+    Raises:
+        DamageError: One of the two records is damaged or out of order.
+    """
+    next_key = None
+    if cursor.set_range(key):
+        next_key, record = cursor.item()
+        verify_record(next_key, record)
+        if next_key <= key:
+            raise DamageError("the records are out of order")
+    _step_back(cursor, key)
+    return next_key
 
 
 def _step_back(cursor: lmdb.Cursor[bytes], key: bytes) -> bool:
