@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from antientropy.cluster import codec
 from antientropy.cluster.batches import Batcher
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.links import Operation, ReplicaLink
-from antientropy.cluster.replica import LocalReplica, ReadOperation, Result, WriteOperation
+from antientropy.cluster.replica import LocalReplica, ReadOperation, Result, WriteOperation, find_partitions
 from antientropy.cluster.ring import Ring
 from antientropy.core.hashing import token_of
 from antientropy.core.placement import PARTITIONS, partition_of
@@ -55,9 +55,14 @@ class _Phase:
     """One operation on the replicas of partitions that have the same view."""
 
     view: View
-    partitions: Collection[int]
     operation: Operation
     deadline: float
+
+    def find_partitions(self) -> Collection[int]:
+        """Return the partitions that the operation concerns. Only a phase that is delayed or fails needs them."""
+        if isinstance(self.operation, WriteOperation):
+            return set(map(partition_of, self.operation.rows.keys))
+        return find_partitions(self.operation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +157,7 @@ class Coordinator:
         async def send(view: View, keys: list[bytes]) -> int:
             part = _take_operation(rows[key] for key in keys)
             operation = WriteOperation(view=view.digest, rows=codec.encode_rows(part), is_write_back=is_write_back)
-            phase = _Phase(view, {partition_of(row.key) for row in part}, operation, deadline)
+            phase = _Phase(view, operation, deadline)
             try:
                 live_members = await self._wait_for_replicas(phase, view.is_write_quorum)
             except RequestError as error:  # Under an earlier view, the rows may have reached some replicas.
@@ -229,7 +234,7 @@ class Coordinator:
                 first_partition=first,
                 last_partition=last,
             )
-            phase = _Phase(views[first], range(first, last + 1), operation, deadline)
+            phase = _Phase(views[first], operation, deadline)
             try:
                 results = await self._query(phase, local=local)
                 break
@@ -263,7 +268,9 @@ class Coordinator:
         view, local_id = phase.view, self._ring.host_id
         if local:
             if local_id not in view.complete:
-                message = f"this node has no complete copy of partition {min(phase.partitions)}; read from a quorum"
+                message = (
+                    f"this node has no complete copy of partition {min(phase.find_partitions())}; read from a quorum"
+                )
                 raise RequestError(Reason.INCOMPLETE, message)
             return await self._collect(phase, [local_id], lambda host_ids: local_id in host_ids)
         live_members = await self._wait_for_replicas(phase, view.is_read_quorum)
@@ -281,13 +288,10 @@ class Coordinator:
 
     def _group_by_view(self, keys: Iterable[bytes]) -> list[tuple[View, list[bytes]]]:
         views = self._ring.roster.views
-        groups: dict[int, tuple[View, list[bytes]]] = {}
+        groups: defaultdict[int, list[bytes]] = defaultdict(list)
         for key in keys:
-            view = views[partition_of(key)]
-            if view.digest not in groups:
-                groups[view.digest] = view, []
-            groups[view.digest][1].append(key)
-        return list(groups.values())
+            groups[views[partition_of(key)].digest].append(key)
+        return [(views[partition_of(group[0])], group) for group in groups.values()]
 
     async def _run_phases(self, keys: Iterable[bytes], run: Callable[[View, list[bytes]], Awaitable[int]]) -> None:
         """Call ``run`` for the ``keys`` of each view until all are done. It returns how many leading keys it did."""
@@ -303,7 +307,7 @@ class Coordinator:
 
     def _check_view(self, phase: _Phase) -> None:
         views = self._ring.roster.views
-        if any(views[partition].digest != phase.view.digest for partition in phase.partitions):
+        if any(views[partition].digest != phase.view.digest for partition in phase.find_partitions()):
             raise _ViewChangedError
 
     async def _wait_for_replicas(self, phase: _Phase, is_quorum: Callable[[Collection[str]], bool]) -> set[str]:
@@ -324,7 +328,7 @@ class Coordinator:
             self._check_view(phase)
 
     def _check_handoff_can_help(self, phase: _Phase) -> None:
-        roster, view, partition = self._ring.roster, phase.view, min(phase.partitions)
+        roster, view, partition = self._ring.roster, phase.view, min(phase.find_partitions())
         replicas = view.writable.union(roster.owners[partition])
         live_count = sum(map(self._ring.is_member_alive, replicas))
         required = max(view.majority, len(view.writable) - view.missing_max)
@@ -481,7 +485,7 @@ async def _gather(awaitables: Sequence[Awaitable[T]]) -> list[T]:
 
 
 def _create_read(view: View, keys: Sequence[bytes], kind: ReadOperation.Kind.ValueType, deadline: float) -> _Phase:
-    return _Phase(view, set(map(partition_of, keys)), ReadOperation(view=view.digest, kind=kind, keys=keys), deadline)
+    return _Phase(view, ReadOperation(view=view.digest, kind=kind, keys=keys), deadline)
 
 
 def _take_operation(rows: Iterable[Row]) -> list[Row]:

@@ -130,7 +130,7 @@ class LocalReplica:
             PeerMessageError: The request is malformed.
         """
         self._check_request(request.host_id, len(request.operations))
-        partitions = [_find_partitions(operation) for operation in request.operations]
+        partitions = [find_partitions(operation) for operation in request.operations]
         results, size_bytes = [], 0
         for operation, operation_partitions in zip(request.operations, partitions, strict=True):
             results.append(await self._read_under_view(operation, operation_partitions))
@@ -230,7 +230,7 @@ def _encode_error(error: RequestError) -> Result:
     return Result(reason=error.reason, detail=str(error))
 
 
-def _find_partitions(operation: ReadOperation) -> Collection[int]:
+def find_partitions(operation: ReadOperation) -> Collection[int]:
     """Return the partitions that a read concerns, after validating it.
 
     Raises:
