@@ -4,7 +4,7 @@ Usage: ``python -m benchmarks.sharded_fill [--rows N] [--json]``
 
 Three processes run a ``ShardedNode`` each, on durable LMDB stores and without scheduled repairs. Two have all rows, and
 the third joins with none, while the first coordinates up to 100 puts per second. The filled node is then restarted, and
-must read its store before a repair can run. This works only on Linux, and needs about 600 bytes of space per row in the
+must read its store before a repair can run. This works only on Linux, and needs about 700 bytes of space per row in the
 temporary directory.
 """
 
