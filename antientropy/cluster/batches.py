@@ -86,8 +86,6 @@ class Batcher(Generic[Request, Response]):
         now = asyncio.get_running_loop().time
         try:
             while self._queue:
-                # Yield, so that requests from the current iteration of the event loop join this batch.
-                await asyncio.sleep(0)
                 if len(self._queue) < self._expected_count:
                     self._batch_ready.clear()
                     with suppress(TimeoutError):
