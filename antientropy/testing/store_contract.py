@@ -463,6 +463,16 @@ class StoreContract:
         assert read_all_rows(store) == sort_rows([known, new, late])
         assert store.rows_rejected == 4
 
+    def test_one_write_keeps_the_winner_of_each_key(self, store: RowStore) -> None:
+        """Check that write stores the winner among the stored row and any number of new rows, in any order."""
+        stored_row, tombstone = Row(b"known", 5, b"x"), Row(b"twice", 3, b"", deleted=True)
+        store.apply([stored_row, Row(b"revived", 1, b"", deleted=True)])
+        revived_row = Row(b"revived", 3, b"y")
+        rows = [tombstone, Row(b"known", 4, b"y"), Row(b"revived", 2, b"", deleted=True), Row(b"twice", 2, b"y")]
+        assert store.write(rows, [revived_row, Row(b"twice", 3, b"y")]) == []
+        assert read_all_rows(store) == sort_rows([stored_row, tombstone, revived_row])
+        check_counters(store, read_all_rows(store))
+
     def test_commits_are_counted(self, store: RowStore) -> None:
         """Check that every transaction that changes rows raises commit_count before it calls the commit hook."""
         counts = [store.commit_count]

@@ -48,6 +48,7 @@ def list_operations(row: Row) -> list[Operation]:
     return [
         lambda store: store.get(row.key),
         lambda store: store.versions_to_exceed([row.key]),
+        lambda store: store.versions_to_exceed([row.key, *(b"missing %d" % number for number in range(3))]),
         lambda store: store.scan(onward, limit=2),
         lambda store: store.scan(TokenRange(0, row.token)),
         lambda store: read(store, lambda reader: [*reader.rows_at([row.token])]),
