@@ -193,9 +193,11 @@ class RowBatch:
     @classmethod
     def from_rows(cls, rows: Sequence[Row]) -> RowBatch:
         """Return `rows` as columns."""
-        keys, values, versions = [row.key for row in rows], [row.value for row in rows], [row.version for row in rows]
-        digests = list(map(hashing.row_digest, keys, versions, [row.deleted for row in rows], values))
-        return cls(keys, values, RowDigests.from_lists(list(map(hashing.token_of, keys)), versions, digests))
+        keys, values = [row.key for row in rows], [row.value for row in rows]
+        tokens = np.fromiter(map(hashing.token_of, keys), np.uint64, len(keys))
+        versions = np.array([row.version for row in rows], np.uint64)
+        digests = hashing.row_digests(keys, versions, np.array([row.deleted for row in rows], np.bool_), values)
+        return cls(keys, values, RowDigests(tokens, versions, digests))
 
     @classmethod
     def from_winners(cls, rows: Iterable[Row]) -> RowBatch:
