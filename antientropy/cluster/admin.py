@@ -14,9 +14,9 @@ import grpc
 import grpc.aio
 
 from antientropy.cluster.handoff import HandoffStatus
-from antientropy.cluster.ring import DIGEST_KEY, PARTITION_RANGES
+from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.core.hashing import token_of
-from antientropy.core.placement import PARTITIONS, partition_of
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
 from antientropy.core.roster import LISTED_STATES, Member, PartitionState, Roster
 from antientropy.errors import ClusterError, StoreError
 from antientropy.repair.admin import Context, RepairAdmin
@@ -29,7 +29,7 @@ from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
 from peerkit.rpc.admission import require_operator
 
-#: The gossip key that is "1" until a new member has received its first partitions, and otherwise "0".
+#: The gossip key that is "1" while a member that has started or lost rows is filling, and otherwise "0".
 JOINING_KEY: Final = "antientropy.joining"
 #: The interval between the progress updates of a decommission or a cleanup.
 _UPDATE_INTERVAL_SECONDS: Final = 0.25
@@ -158,11 +158,8 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     ) -> pb.SetReplicationFactorResponse:
         """Start to change the replication factor of the cluster."""
         async with self._handle(context):
-            roster = self._node.roster
-            is_new = request.replication_factor != roster.replication_factor
-            # A change in progress must be accepted again while a member is down, so that an operator can follow it.
-            if is_new or not roster.is_changing_factor:
-                await self._node.set_replication_factor(request.replication_factor)
+            is_new = request.replication_factor != self._node.roster.replication_factor
+            await self._node.set_replication_factor(request.replication_factor)
             return pb.SetReplicationFactorResponse(changed=is_new)
 
     def _is_leaving(self) -> bool:

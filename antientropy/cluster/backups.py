@@ -22,10 +22,13 @@ from peerkit.files import read_file, sync_directory, sync_file
 MARKER_NAME: Final = "rows.commit"
 #: The gossip key under which a member publishes its position.
 POSITION_KEY: Final = "antientropy.commit"
+#: The position that a node publishes while it joins. It replaces what the peers remember, so no store may count as
+#: having reached it. Otherwise a crash at that moment would hide a backup from the next start.
+UNKNOWN_POSITION: Final = f"{'f' * 16}:{'f' * 16}"
 _POSITION_PATTERN: Final = re.compile(r"[0-9a-f]{16}:[0-9a-f]{16}")
 
 
-def format_position(generation: int, commit_count: int) -> str:
+def _format_position(generation: int, commit_count: int) -> str:
     """Return a position as text of a fixed length, so that it sorts correctly and an update needs no disk space."""
     return f"{generation:016x}:{commit_count:016x}"
 
@@ -44,8 +47,12 @@ class CommitMarker:
         self._path = None if data_dir is None else Path(data_dir) / MARKER_NAME
         self._lock = threading.Lock()
         self._generation: int | None = None
-        self.position = format_position(0, 0)
-        """The last position that was recorded."""
+        self._position = ""
+
+    @property
+    def position(self) -> str:
+        """The last position that was recorded. Until the store has been checked, it is the one that peers remember."""
+        return self._position or self._gossiper.previous_values.get(POSITION_KEY, _format_position(0, 0))
 
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
@@ -55,8 +62,7 @@ class CommitMarker:
             recorded = ""
         if not _POSITION_PATTERN.fullmatch(recorded):
             return True
-        remembered = self._gossiper.previous_values.get(POSITION_KEY, "")
-        return format_position(generation, self._store.commit_count) < max(recorded, remembered)
+        return _format_position(generation, self._store.commit_count) < max(recorded, self.position)
 
     def start_generation(self, generation: int) -> None:
         """Record all further commits as part of ``generation``, which the store's roster must already name.
@@ -70,13 +76,13 @@ class CommitMarker:
 
     def _record(self, generation: int, *, is_durable: bool) -> None:
         with self._lock:
-            position = format_position(generation, self._store.commit_count)
+            position = _format_position(generation, self._store.commit_count)
             if self._path is not None:
                 try:
                     _overwrite(self._path, position.encode(), is_durable=is_durable)
                 except OSError as error:
                     raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
-            self._generation, self.position = generation, position
+            self._generation, self._position = generation, position
 
 
 def _overwrite(path: Path, data: bytes, *, is_durable: bool) -> None:

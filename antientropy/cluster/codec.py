@@ -55,6 +55,7 @@ def encode_roster(roster: Roster) -> pb.Roster:
         removed=roster.removed,
         replication_factor=roster.replication_factor,
         factor_sequence=roster.factor_sequence,
+        is_used=roster.is_used,
     )
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
@@ -81,7 +82,9 @@ def decode_roster(message: pb.Roster) -> Roster:
     if message.factor_sequence > _COUNTER_MAX:
         raise PeerMessageError("invalid roster: the number of changes to its replication factor is out of range")
     removed = dict(message.removed)
-    roster = Roster(message.created_at, members, removed, message.replication_factor, message.factor_sequence)
+    roster = Roster(
+        message.created_at, members, removed, message.replication_factor, message.factor_sequence, message.is_used
+    )
     check_size(roster)
     return roster
 

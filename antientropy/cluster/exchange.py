@@ -39,6 +39,8 @@ logger = get_logger(__name__)
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
 _TIMEOUT_SECONDS: Final = 5.0
+#: The number of gossip intervals for which a new cluster waits for seeds that have not joined it.
+_SEED_WAIT_INTERVALS: Final = 5
 _BLOCKER_CHARACTERS_MAX: Final = 1_000
 
 
@@ -143,11 +145,10 @@ class RosterExchange:
                 self._rivals[host_id] = roster.members[host_id].endpoint
             return False
         self._other_factors.pop(host_id, None)
-        if not await self._ring.agree_on_factor(roster):
+        if not await self._ring.merge(roster):
             if not roster.created_at:
                 self._other_factors[host_id] = roster.replication_factor
             return False
-        await self._ring.merge(roster)
         return True
 
     async def exchange_with(
@@ -245,7 +246,7 @@ class RosterExchange:
         if not gossiper.has_run_before:
             await ring.update_member(lambda roster: take_over_placement(roster, ring.host_id))
         if (removals := self._find_removals(views)).removed:
-            await ring.merge(removals)
+            await ring.remove(removals)
         peers = [
             (view.host_id, view.endpoint)
             for view in sorted(views, key=lambda view: view.endpoint)
@@ -352,6 +353,10 @@ class RosterExchange:
                 return f"waiting for {view.endpoint}" + ("" if view.alive else ", which is down; start it or remove it")
         if down := [member.endpoint for member in roster.members.values() if not ring.is_member_alive(member.host_id)]:
             return f"waiting for {min(down)}, which is down; start it or remove it"
+        # A seed that is starting or was briefly unreachable may belong to an existing cluster.
+        silent_seeds = set(gossiper.info().seeds).difference(roster.host_ids)
+        if silent_seeds and gossiper.info().uptime_seconds < _SEED_WAIT_INTERVALS * gossiper.config.interval_seconds:
+            return f"waiting briefly for the seed {min(silent_seeds)}"
         # A replacement never creates the cluster, so the others must not wait for it to do so.
         founder = min(roster.staying_members, key=lambda member: (bool(member.placement_key), member.host_id)).host_id
         if founder != ring.host_id:

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from antientropy.cluster.exchange import Reply, RosterExchange
-from antientropy.cluster.ring import PARTITION_RANGES, Ring
-from antientropy.core.placement import PARTITIONS
+from antientropy.cluster.ring import Ring
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS
 from antientropy.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
@@ -36,6 +36,7 @@ from antientropy.core.roster import (
     find_pending_partitions,
     find_sponsors,
     follow_placement,
+    needs_other_members,
     select_partitions,
 )
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_span
@@ -142,6 +143,8 @@ class Handoff:
         self._interval_seconds = interval_seconds
         self._may_catch_up = may_catch_up
         self._member_count = 0
+        self._silent_sponsors: set[str] = set()
+        """The holders that did not reply to the last attempt to enroll, if that attempt achieved nothing."""
         self._stale_partitions: set[int] = set()
         self._last_syncs = [_Sync(-math.inf, -1)] * PARTITIONS
         """The last repair since the start that gave each partition every acknowledged row."""
@@ -218,24 +221,18 @@ class Handoff:
             )
         involved = {*self._find_members(partitions), *(owner for part in partitions for owner in roster.owners[part])}
         live_members = ring.find_live_members()
-        if involved - live_members and any(self._is_waiting_for_member(part, live_members) for part in partitions):
+        are_blocked = (needs_other_members(roster, ring.host_id, partition, live_members) for partition in partitions)
+        if involved - live_members and any(are_blocked):
             down = ", ".join(sorted(roster.endpoints[host_id] for host_id in involved - live_members))
             return f"waiting for members that are down: {down}; start them, or use nodetool removenode"
+        if ring.member.find_partitions(PartitionState.ENROLLING) and (silent := self._silent_sponsors & involved):
+            return f"cannot exchange rosters with {', '.join(sorted(map(roster.endpoints.__getitem__, silent)))}"
         if self._exchange.blocker:
             return self._exchange.blocker
         for host_id in sorted(involved):
             if blocker := self._exchange.peer_blockers.get(host_id):
                 return f"waiting for {roster.endpoints[host_id]}, which reports: {blocker}"
         return ""
-
-    def _is_waiting_for_member(self, partition: int, live_members: set[str]) -> bool:
-        """Return True if the next step of ``partition`` needs a member that is down. Filling needs only a quorum."""
-        roster, host_id = self._ring.roster, self._ring.host_id
-        is_complete = roster.members[host_id].partitions[partition] == PartitionState.COMPLETE
-        is_incoming = host_id in roster.owners[partition] and not is_complete
-        if is_incoming and roster.views[partition].is_read_quorum(live_members):
-            return False
-        return not live_members.issuperset([*roster.owners[partition], *roster.find_members(partition, LISTED_STATES)])
 
     def _find_members(self, partitions: Collection[int]) -> set[str]:
         return {
@@ -296,7 +293,7 @@ class Handoff:
         self._stale_partitions |= self._service.peer_service.watermarks[self._keyspace].take_stale_buckets()
         if self._stale_partitions:
             await ring.update_member(lambda _roster: ring.member.without_sources(self._stale_partitions))
-            self._stale_partitions, ring.is_joining = set(), True
+            self._stale_partitions = set()
 
     def _adopt_factor(self, roster: Roster) -> Member:
         """Return this member's entry, with the cluster's replication factor if it is ready for that."""
@@ -330,6 +327,7 @@ class Handoff:
                 )
             enrolled = {partition: counts[partition] for partitions in groups.values() for partition in partitions}
             await self._set_unchanged(enrolled, PartitionState.FILLING)
+        self._silent_sponsors = set() if enrolled else self._find_members(counts) - {ring.host_id, *replies}
 
     def schedule_sweep(self) -> None:
         """Have the rows of all partitions that this member does not hold dropped, such as those that a crash left."""
@@ -414,7 +412,8 @@ class Handoff:
         ring, roster = self._ring, self._ring.roster
         complete = ring.member.find_partitions(PartitionState.COMPLETE)
         is_factor_new = ring.member.replication_factor != roster.replication_factor
-        # A repair that started after the last report of a missed write has found that write.
+        # A repair that started after the last report of a missed write has found that write. A partition that has had
+        # no repair since the node started is outdated too.
         now = asyncio.get_running_loop().time()
         outdated_until = min(self._exchange.missed_writes_at, now - _CATCH_UP_INTERVALS * self._interval_seconds)
         may_catch_up = self._may_catch_up()

@@ -8,7 +8,7 @@ Module               Responsibility
 ``ring``             keeps the roster in the store, and recognizes ``backups``
 ``exchange``         keeps the rosters of all members equal, and creates the cluster
 ``handoff``          fills, drains and catches up partitions
-``operations``       performs an operator's commands, which ``admin`` receives from ``nodetool``
+``commands``         performs an operator's commands, which ``admin`` receives from ``nodetool``
 ``reporter``         publishes health, load and metrics
 ===================  ===================================================================================
 """
@@ -33,10 +33,10 @@ from typing import Final, Self
 import grpc.aio
 
 from antientropy.cluster.admin import RingAdmin, ShardedGossipAdmin, ShardedRepairAdmin, build_ring_overview
+from antientropy.cluster.commands import Commands
 from antientropy.cluster.coordinator import Coordinator
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff, HandoffStatus
-from antientropy.cluster.operations import Operations
 from antientropy.cluster.replica import LocalReplica
 from antientropy.cluster.reporter import INITIAL_VALUES, Reporter
 from antientropy.cluster.ring import Ring
@@ -105,7 +105,7 @@ class ShardedNode:
         store: The local rows. It must be empty when the node first starts, and it also keeps the list of members.
         replication_factor: The number of copies of each row in a new cluster, 3 by default. An existing cluster rejects
             a node that is configured with another value than its own.
-        request_timeout_seconds: The time that a read or a write waits for a quorum.
+        request_timeout_seconds: The time that a read or a write waits for a quorum, after any wait in a queue.
         keyspace: The name of the store in ``nodetool``. It must be the same on all nodes.
         config: The repair settings. The history is kept in the gossiper's data directory unless ``data_dir`` is set.
         schedule: The settings of the periodic repairs. By default, every partition is repaired once an hour. If they
@@ -198,7 +198,7 @@ class ShardedNode:
         )
         replica = self._replica = LocalReplica(ring, store, commit_executor, service.metrics)
         self._coordinator = Coordinator(ring, exchange, replica, service, request_timeout_seconds)
-        self._operations = Operations(ring, exchange, handoff, gossiper=gossiper, store=store, application=application)
+        self._commands = Commands(ring, exchange, handoff, gossiper=gossiper, store=store, application=application)
         self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, service=service)
         self._log_limiter = LogLimiter()
         self._exit_stack = AsyncExitStack()
@@ -245,6 +245,7 @@ class ShardedNode:
         stack.push_async_callback(self._stop_gossiper)
         self.gossiper.metrics.add_source(service.metrics.samples, TEXTS)
         stack.callback(service.metrics.add_source(self._reporter.collect_samples))
+        await self._reporter.publish_position()
         await self._ring.open()
         stack.push_async_callback(self._reporter.publish_position)
         stack.push_async_callback(self._replica.close)
@@ -259,13 +260,13 @@ class ShardedNode:
     async def _start_tasks(self) -> None:
         await self.scheduler.start()
         self._exit_stack.push_async_callback(self.scheduler.stop)
-        self._operations.is_started = True
+        self._commands.is_started = True
         steps = (
             self._exchange.run_round,
             self._exchange.notify_lagging_peers,
             self._handoff.advance,
             self._handoff.repair_pending,
-            self._operations.leave_when_empty,
+            self._commands.leave_when_empty,
         )
         tasks = [asyncio.create_task(self._repeat(step), name="antientropy handoff") for step in steps]
         tasks.append(asyncio.create_task(self._keep_reporting(), name="antientropy reporter"))
@@ -275,7 +276,7 @@ class ShardedNode:
     async def stop(self) -> None:
         """Finish the requests in progress, and stop. This is idempotent. The node remains a member of the cluster."""
         if self._stop_task is None:
-            self._operations.is_started = False
+            self._commands.is_started = False
             self._ring.notify()
             self._stop_task = asyncio.create_task(self._exit_stack.aclose(), name="antientropy node stop")
         await asyncio.shield(self._stop_task)
@@ -285,13 +286,13 @@ class ShardedNode:
             await self.gossiper.stop()
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
-        while not self._operations.stop_reason:
+        while not self._commands.stop_reason:
             await self._run_and_pause(step)
         self._ring.notify()
 
     async def _keep_reporting(self) -> None:
         """Report even after a failure, because the application may reset the node's health."""
-        while not self._operations.has_left:
+        while not self._commands.has_left:
             await self._run_and_pause(self._report)
 
     async def _report(self) -> None:
@@ -304,22 +305,22 @@ class ShardedNode:
         try:
             await step()
         except (AntiEntropyError, GossipError) as error:
-            self._log_limiter.log(logger, logging.WARNING, step, "handoff failed and will be retried: %s", error)
+            self._log_limiter.log(logger, logging.WARNING, step, "a background task failed; retrying: %s", error)
         except Exception:  # An error in the application's store must not stop the handoff for good.
-            logger.exception("unexpected error in the handoff; retrying")
-        if ring.digest == digest and not self._operations.has_left:
+            logger.exception("unexpected error in a background task; retrying")
+        if ring.digest == digest and not self._commands.has_left:
             await ring.wait_for_change(interval_seconds)
         await asyncio.sleep(_PAUSE_INTERVALS * interval_seconds)
 
     @property
     def leave_report(self) -> LeaveReport | None:
         """The peers that did and did not confirm this node's departure, or None if it has not left."""
-        return self._operations.leave_report
+        return self._commands.leave_report
 
     @property
     def failure(self) -> str | None:
         """The reason why this node has stopped working, such as its removal or a corrupt store, or None."""
-        return self._operations.failure
+        return self._commands.failure
 
     async def wait_stopped(self) -> str | None:
         """Wait until this node has been decommissioned, has failed or has been stopped. Then stop the process.
@@ -327,7 +328,7 @@ class ShardedNode:
         Returns:
             The :attr:`failure`, or None if there is none.
         """
-        while not self._operations.stop_reason:
+        while not self._commands.stop_reason:
             await self._ring.wait_for_change(self.gossiper.config.interval_seconds)
         return self.failure
 
@@ -342,9 +343,8 @@ class ShardedNode:
         Raises:
             ClusterError: The time ran out, or the node has stopped. The message says what the node was waiting for.
         """
-        await self._operations.wait_until(
-            lambda: not (self._ring.is_joining or self.status().incoming), timeout_seconds
-        )
+        await self._commands.wait_until(lambda: not (self._ring.is_joining or self.status().incoming), timeout_seconds)
+        await self._report()
 
     # --- rows ---
 
@@ -438,8 +438,8 @@ class ShardedNode:
         """Read all rows of the cluster. Each is read as by :meth:`get`, but they are not from the same point in time.
 
         Args:
-            local: Read only this node's copies, which may lack recent writes. Partitions that it does not own
-                are skipped.
+            local: Read only this node's copies, which may lack recent writes. Partitions that it neither owns
+                nor serves are skipped.
             tombstones: Also yield the markers of deleted rows that have not been purged yet.
 
         Yields:
@@ -456,7 +456,7 @@ class ShardedNode:
             self._check_request(())
 
     def _check_request(self, keys: Collection[bytes]) -> None:
-        if reason := self._operations.stop_reason:
+        if reason := self._commands.stop_reason:
             raise RequestError(Reason.STOPPING, reason)
         if len(keys) > KEYS_PER_REQUEST_MAX:
             message = f"a request may have {KEYS_PER_REQUEST_MAX} keys, got {len(keys)}; send smaller batches"
@@ -515,13 +515,13 @@ class ShardedNode:
         The decommission continues if this call is cancelled or times out, and resumes if the node restarts.
 
         Args:
-            force: Leave even if fewer nodes than the replication factor remain. The rows are still handed off.
+            force: Leave even if only a majority of the replication factor remains. The rows are still handed off.
             timeout_seconds: The longest time to wait, or None to wait indefinitely.
 
         Raises:
             ClusterError: Too few nodes would remain, the time ran out, or the decommission was cancelled.
         """
-        await self._operations.decommission(force=force, timeout_seconds=timeout_seconds)
+        await self._commands.decommission(force=force, timeout_seconds=timeout_seconds)
 
     async def cancel_decommission(self) -> None:
         """Stop a decommission in progress, if there is one. The node takes its partitions back.
@@ -529,7 +529,7 @@ class ShardedNode:
         Raises:
             ClusterError: The node has already left.
         """
-        await self._operations.cancel_decommission()
+        await self._commands.cancel_decommission()
 
     async def remove(self, host_id: str, *, force: bool = False) -> None:
         """Permanently remove a dead member, even one that gossip has forgotten. Its partitions get new owners.
@@ -542,7 +542,7 @@ class ShardedNode:
             ClusterError: The member is unknown or alive, or removing it is unsafe.
             LifecycleError: Gossip rejected the removal, because the member was alive very recently.
         """
-        await self._operations.remove(host_id, force=force)
+        await self._commands.remove(host_id, force=force)
 
     async def cleanup(self, *, timeout_seconds: float | None = None) -> int:
         """Wait until this node has handed off and dropped every partition that it does not own.
@@ -559,7 +559,7 @@ class ShardedNode:
         Raises:
             ClusterError: The time ran out, the node has stopped, or it does not reach a majority of the members.
         """
-        return await self._operations.cleanup(timeout_seconds=timeout_seconds)
+        return await self._commands.cleanup(timeout_seconds=timeout_seconds)
 
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int:
         """Accept the loss of the partitions that have no complete replica, and make them available with what is left.
@@ -573,13 +573,14 @@ class ShardedNode:
         Raises:
             ClusterError: A member did not respond. It may have one of the partitions.
         """
-        return await self._operations.recreate_lost_partitions(partitions)
+        return await self._commands.recreate_lost_partitions(partitions)
 
     async def set_replication_factor(self, factor: int) -> None:
         """Start to change the number of copies of each row. Requests keep working, and the handoff is automatic.
 
         The change is over when ``roster.is_changing_factor`` is False. A node that is configured with the previous
-        factor keeps running, but is rejected at its next start.
+        factor keeps running, but is rejected at its next start. Setting the previous factor reverts an unfinished
+        change, even while a member is down.
 
         Args:
             factor: The new replication factor, which must not exceed the number of nodes.
@@ -589,7 +590,7 @@ class ShardedNode:
         """
         if problems := _find_factor_errors(factor):
             raise ClusterError(problems[0])
-        await self._operations.set_replication_factor(factor)
+        await self._commands.set_replication_factor(factor)
 
     # --- listeners ---
 

@@ -19,8 +19,8 @@ import grpc
 
 from antientropy.cluster import codec
 from antientropy.cluster.batches import Batcher
-from antientropy.cluster.ring import PARTITION_RANGES, Ring
-from antientropy.core.placement import PARTITIONS, partition_of
+from antientropy.cluster.ring import Ring
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
 from antientropy.core.rows import Row
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerMessageError, Reason, RequestError, StoreError

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from antientropy.cluster.admin import JOINING_KEY
-from antientropy.cluster.backups import POSITION_KEY, format_position
+from antientropy.cluster.backups import POSITION_KEY, UNKNOWN_POSITION
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.replica import LocalReplica
 from antientropy.cluster.ring import DIGEST_KEY, Ring
@@ -27,7 +27,7 @@ logger = get_logger(__name__)
 INITIAL_VALUES: Final = {
     DIGEST_KEY: "starting".ljust(16, "."),
     JOINING_KEY: "0",
-    POSITION_KEY: format_position(0, 0),
+    POSITION_KEY: UNKNOWN_POSITION,
     "LOAD": "unknown".ljust(15, "."),
 }
 #: The number of gossip intervals for which the handoff may be blocked before that is logged.
@@ -70,9 +70,6 @@ class Reporter:
         """
         ring, status, now = self._ring, self._handoff.status(), asyncio.get_running_loop().time()
         interval_seconds = self._gossiper.config.interval_seconds
-        if ring.is_joining and ring.roster.created_at and not status.incoming:
-            ring.is_joining = False
-            ring.notify()
         self._set_health(failure or self._replica.disk_error or self._describe_missing_rows(status))
         self._set_gauges(status)
         self._blocked_since = (self._blocked_since or now) if status.blocker else None
@@ -87,7 +84,7 @@ class Reporter:
         await self._replica.probe_disk()
 
     async def publish_position(self) -> None:
-        """Publish the last position of the store before a shutdown, so that peers recognize every earlier backup."""
+        """Publish the last position of the store, so that peers recognize every earlier backup."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._gossiper.config.shutdown_grace_seconds):
                 await self._publish({POSITION_KEY: self._ring.marker.position})

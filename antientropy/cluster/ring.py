@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from antientropy.cluster import codec
 from antientropy.cluster.backups import CommitMarker
-from antientropy.core.placement import PARTITIONS
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS
 from antientropy.core.roster import (
     HOLDING_STATES,
     LISTED_STATES,
@@ -27,9 +27,9 @@ from antientropy.core.roster import (
     Member,
     PartitionState,
     Roster,
+    prepare_merge,
     merge_peer_roster,
 )
-from antientropy.core.tokens import BUCKET_LEVEL, node_range
 from antientropy.core.tombstones import Buckets
 from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError
 from antientropy.repair.membership import ReplicatedRange
@@ -48,8 +48,6 @@ DIGEST_KEY: Final = "antientropy.roster"
 #: The metadata entries that hold the roster, and the host ID of the member to which the store belongs.
 ROSTER_KEY: Final = "roster"
 HOST_ID_KEY: Final = "host_id"
-PARTITION_RANGES: Final = tuple(node_range(BUCKET_LEVEL, partition) for partition in range(PARTITIONS))
-"""The token range of each partition."""
 REMOVED_MESSAGE: Final = (
     "this node was removed from the cluster, and its rows could resurrect deleted ones; to add it again, start it with "
     "an empty store and an empty data directory"
@@ -150,10 +148,11 @@ class Ring:
 
     def _describe_rejection(self, cluster: Roster) -> str:
         factor, own_factor = cluster.replication_factor, self._configured_factor
-        if own_factor is None:
+        if self.roster.is_used:
             return (
-                f"the cluster has replication factor {factor}, but this node belongs to a later cluster of the same "
-                "name that has another one; save its rows, and start it with an empty store"
+                "this node has met an older cluster of the same name, and both have been written to, so neither has "
+                "all rows; stop the nodes of one cluster, export its rows if they are needed, and add them to the "
+                "other with empty stores"
             )
         return (
             f"the cluster has replication factor {factor}, but this node is configured with {own_factor}; remove its "
@@ -267,49 +266,42 @@ class Ring:
 
         await self.update_member(change)
 
-    async def merge(self, other: Roster) -> None:
+    async def merge(self, other: Roster) -> bool:
         """Merge the roster of a peer, as :meth:`update` does.
+
+        Returns:
+            False if nothing was merged, because the peer has another replication factor or another cluster.
 
         Raises:
             PeerMessageError: The result would have too many members.
         """
+        is_merged = False
 
         def change(roster: Roster) -> Roster:
-            merged, may_lack_rows = merge_peer_roster(roster, self.host_id, other)
+            nonlocal is_merged
+            prepared = prepare_merge(roster, self.host_id, other, is_configured=self._configured_factor is not None)
+            if prepared is None:
+                if other.seniority > roster.seniority:
+                    self.rejection = self._describe_rejection(other)
+                    self.notify()
+                return roster
+            merged, may_lack_rows = merge_peer_roster(prepared, self.host_id, other)
             codec.check_size(merged)
             if may_lack_rows:
-                self.is_joining = True
                 self.change_counts[:] = [count + 1 for count in self.change_counts]
+            is_merged = True
             return merged
 
         await self.update(change)
+        return is_merged
 
-    async def agree_on_factor(self, other: Roster) -> bool:
-        """Return True if ``other`` may be merged, after adopting its replication factor if this member is new.
+    async def mark_used(self) -> None:
+        """Record that the cluster, if it has been created, is being written to, as :meth:`update` does."""
+        await self.update(lambda roster: replace(roster, is_used=bool(roster.created_at)))
 
-        A node with the wrong factor must never enter the roster, where it would own partitions even after it stopped.
-        """
-        roster = self.roster
-        if other.replication_factor == roster.replication_factor or 0 < roster.created_at == other.created_at:
-            return True
-        if other.seniority <= roster.seniority:
-            return False
-        if roster.created_at or self._configured_factor is not None:
-            self.rejection = self._describe_rejection(other)
-            self.notify()
-            return False
-
-        def adopt(current: Roster) -> Roster:
-            if current.created_at:
-                return current
-            # The other new nodes that this one has met are left out, because they may insist on their factor.
-            member = replace(
-                self.member, replication_factor=other.replication_factor, sequence=self.member.sequence + 1
-            )
-            return Roster(members={self.host_id: member}, replication_factor=other.replication_factor)
-
-        await self.update(adopt)
-        return True
+    async def remove(self, removals: Roster) -> None:
+        """Apply the removals of other members that ``removals`` lists, as :meth:`update` does."""
+        await self.update(lambda roster: roster.merge(removals).with_member(self.member))
 
     async def wait_saved(self) -> None:
         """Wait until the change that is being saved, if there is one, has taken effect."""
@@ -334,6 +326,11 @@ class Ring:
         except BaseException:
             self._closed_partitions = None  # The next update makes the store match the roster in memory again.
             raise
+        was_complete = set(self.member.find_partitions(PartitionState.COMPLETE) if self.host_id else ())
+        has_lost_rows = not was_complete.isdisjoint(member.find_partitions(PartitionState.FILLING))
+        has_lost_rows |= roster.created_at != self.roster.created_at
+        has_all_rows = roster.owned_partitions[host_id].issubset(member.find_partitions(PartitionState.COMPLETE))
+        self.is_joining = (self.is_joining or has_lost_rows) and not (roster.created_at and has_all_rows)
         if self.host_id and (previous_states := self.member.partitions) != member.partitions:
             for partition in range(PARTITIONS):
                 self.change_counts[partition] += previous_states[partition] != member.partitions[partition]

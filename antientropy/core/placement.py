@@ -19,9 +19,11 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from antientropy.core.hashing import token_of
-from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS
+from antientropy.core.tokens import BUCKET_BITS, BUCKET_LEVEL, BUCKETS, TOKEN_BITS, node_range
 
 PARTITIONS: Final = BUCKETS
+#: The token range of each partition.
+PARTITION_RANGES: Final = tuple(node_range(BUCKET_LEVEL, partition) for partition in range(PARTITIONS))
 #: The most that a member owns, relative to the average of its rack. A lower bound would move more partitions between
 #: members that have not changed.
 LOAD_FACTOR: Final = 1.25

@@ -18,6 +18,9 @@ Five rules maintain it, and make every read quorum find such a row:
    read could miss a row that this one has returned.
 5. FILLING becomes COMPLETE after a repair with a read quorum whose view lists the newcomer
    (:func:`~antientropy.core.roster.can_complete`). That quorum has the earlier writes, and rule 2 covers the later.
+
+While the factor is being lowered, (*) holds for earlier rows only with the previous factor, so a read still needs the
+majority of that one.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ class View:
 
     factor: int
     """The replication factor from which the sizes of quorums follow."""
+    read_factor: int
+    """The factor of which a read needs a majority. It exceeds ``factor`` while the factor is being lowered."""
     complete: frozenset[str]
     """The host IDs of the members that serve reads."""
     writable: frozenset[str]
@@ -48,16 +53,28 @@ class View:
     """A 64-bit hash by which a coordinator and a replica compare their views."""
 
     @classmethod
-    def build(cls, factor: int, generations: Mapping[str, int], complete: Collection[str]) -> View:
-        """Return the view of the writable members in ``generations``, of which ``complete`` serve reads."""
+    def build(
+        cls,
+        factor: int,
+        read_factor: int,
+        generations: Mapping[str, int],
+        complete: Collection[str],
+        *,
+        cluster: object,
+    ) -> View:
+        """Return the view of the writable members in ``generations``, of which ``complete`` serve reads.
+
+        ``cluster`` is whatever else a replica and a coordinator must agree on. Its ``repr`` is part of the digest.
+        """
         # A member can lose its rows only while it is stopped. With its generation in the digest, what it acknowledged
         # before that can never be counted together with what others acknowledge after it has filled again.
         holders = [(host_id, generation, host_id in complete) for host_id, generation in sorted(generations.items())]
-        return cls(factor, frozenset(complete), frozenset(generations), token_of(repr((factor, holders)).encode()))
+        digest = token_of(repr((cluster, factor, read_factor, holders)).encode())
+        return cls(factor, read_factor, frozenset(complete), frozenset(generations), digest)
 
     @property
     def majority(self) -> int:
-        """The number of complete members that every quorum needs."""
+        """The number of complete members that a write needs."""
         return count_majority(self.factor)
 
     @property
@@ -72,8 +89,12 @@ class View:
 
     def is_read_quorum(self, host_ids: Collection[str]) -> bool:
         """Return True if one of ``host_ids`` has each row that was acknowledged or read (rule 3)."""
-        has_majority = len(self.complete.intersection(host_ids)) >= self.majority
+        has_majority = len(self.complete.intersection(host_ids)) >= count_majority(self.read_factor)
         return has_majority and len(self.complete.difference(host_ids)) <= self.missing_max
+
+    def can_lose(self, host_id: str) -> bool:
+        """Return True if the other complete members have each acknowledged row, whichever of them missed it."""
+        return len(self.complete - {host_id}) > self.read_factor - count_majority(self.read_factor)
 
 
 def reconcile(view: View, replies: Mapping[str, Mapping[bytes, Row]]) -> tuple[dict[bytes, Row], list[Row]]:

@@ -29,6 +29,9 @@ These invariants hold:
    owners of its partitions are complete and it has repaired them with a read quorum. Until all members have, placement
    follows the higher factor and quorums the lower one. A higher factor therefore never needs copies that do not exist
    yet, and a lower one drops no copy before the remaining ones have every acknowledged row.
+8. Clusters that were created separately never merge, because the complete members of one would lack the rows of the
+   other. When two meet, a member of the one that has never been written to starts again as a new node. If both have
+   been written to, the members of the later one stop.
 
 Why a full repair includes every holder
 ---------------------------------------
@@ -176,26 +179,28 @@ class Roster:
     """The number of copies of each row. Until the cluster has been created, it is what this member proposes."""
     factor_sequence: int = 0
     """The number of times that the replication factor has been changed."""
+    is_used: bool = False
+    """Whether the cluster has been written to. No member stores a row before its roster says so."""
 
     def is_removed(self, member: Member) -> bool:
         """Return True if the store that ``member`` describes has been removed from the cluster."""
         return member.joined <= self.removed.get(member.host_id, -1)
 
     def merge(self, other: Roster) -> Roster:
-        """Return the roster that knows everything that this one and ``other`` know."""
+        """Return the roster that knows everything that this one and ``other`` know. See :func:`prepare_merge`."""
         removals = sorted([*self.removed.items(), *other.removed.items()], key=lambda item: (item[1], item[0]))
         removed = dict(sorted(dict(removals).items(), key=lambda item: (item[1], item[0]))[-REMOVED_MEMBERS_MAX:])
         entries = sorted([*self.members.values(), *other.members.values()], key=lambda member: member.version)
         members = {member.host_id: member for member in entries if member.joined > removed.get(member.host_id, -1)}
         ruling = max(
-            self, other, key=lambda roster: (roster.seniority, roster.factor_sequence, roster.replication_factor)
+            self, other, key=lambda roster: (roster.created_at, roster.factor_sequence, roster.replication_factor)
         )
-        return replace(ruling, members=members, removed=removed)
+        return replace(ruling, members=members, removed=removed, is_used=self.is_used or other.is_used)
 
     @property
-    def seniority(self) -> tuple[bool, int]:
-        """The precedence of this roster's cluster over another one of the same name. The older cluster wins."""
-        return bool(self.created_at), -self.created_at
+    def seniority(self) -> tuple[bool, bool, int]:
+        """The precedence of this roster's cluster over another one of the same name."""
+        return bool(self.created_at), self.is_used, -self.created_at
 
     def with_member(self, member: Member) -> Roster:
         """Return a copy with ``member`` as the entry for its host ID."""
@@ -239,13 +244,16 @@ class Roster:
         members = [member for member in self.members.values() if not self.is_removed(member)]
         columns = [member.partitions for member in members] or [bytes(PARTITIONS)]
         patterns = list(zip(*columns, strict=True))
+        factor = min(self.factors)
+        read_factor = max(self.factors) if factor == self.replication_factor else factor
+        cluster = self.created_at, self.is_used
         # Many partitions have the same states on all members, and share one view.
         views = {}
         for pattern in set(patterns):
             states = list(zip(members, pattern, strict=False))
             generations = {member.host_id: member.generation for member, state in states if state in WRITABLE_STATES}
             complete = [member.host_id for member, state in states if state == PartitionState.COMPLETE]
-            views[pattern] = View.build(min(self.factors), generations, complete)
+            views[pattern] = View.build(factor, read_factor, generations, complete, cluster=cluster)
         return tuple(views[pattern] for pattern in patterns)
 
     @cached_property
@@ -274,11 +282,7 @@ class Roster:
 
     def find_endangered_partitions(self, host_id: str) -> list[int]:
         """Return the partitions that could lose acknowledged rows if the member ``host_id`` were removed."""
-        return [
-            partition
-            for partition in sorted(self.members[host_id].sources)
-            if len(self.views[partition].complete - {host_id}) <= self.views[partition].missing_max
-        ]
+        return [part for part in sorted(self.members[host_id].sources) if not self.views[part].can_lose(host_id)]
 
     def are_owners_complete(self, partition: int) -> bool:
         """Return True if ``partition`` has owners, and all of them are known to be complete."""
@@ -289,24 +293,45 @@ class Roster:
 # --- transitions of the local member ---
 
 
+def prepare_merge(roster: Roster, host_id: str, other: Roster, *, is_configured: bool) -> Roster | None:
+    """Return the roster of the member ``host_id`` into which ``other`` may be merged, or None if it must not be.
+
+    Args:
+        roster: The current roster of the member.
+        host_id: The host ID of the member.
+        other: The roster of a peer.
+        is_configured: Whether the member insists on its replication factor.
+    """
+    is_same_factor = other.replication_factor == roster.replication_factor
+    if 0 < roster.created_at == other.created_at or (is_same_factor and not other.created_at):
+        return roster
+    # A node with the wrong factor must never enter the roster, where it would own partitions even after it has stopped.
+    if roster.is_used or other.seniority <= roster.seniority or (is_configured and not is_same_factor):
+        return None
+    # The other nodes that this one has met are left out, because they decide for themselves.
+    local = roster.members[host_id].with_states(dict.fromkeys(range(PARTITIONS), PartitionState.NONE))
+    local = replace(local, replication_factor=other.replication_factor, sequence=local.sequence + 1)
+    return Roster(members={host_id: local}, replication_factor=other.replication_factor)
+
+
 def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Roster, bool]:
     """Merge a peer's roster into that of the member ``host_id``, which keeps its own entry even if it was removed.
 
     Returns:
-        The new roster, and whether the member has learned that its partitions may lack rows. That is the case if its
-        store is older than the cluster remembers, or if it belonged to a cluster that was created a second time.
+        The new roster, and whether the member has learned that its store is older than the cluster remembers.
     """
     local, merged = roster.members[host_id], roster.merge(other)
     remembered = merged.members.get(host_id, local)
-    is_rolled_back = remembered != local and not merged.is_removed(local)
-    if not (is_rolled_back or merged.created_at < roster.created_at):
+    if remembered == local or merged.is_removed(local):
         return merged.with_member(local), False
-    local = local.with_nothing_complete()
-    if merged.created_at < roster.created_at:
-        local = replace(local, sources=frozenset())
-    if is_rolled_back:
-        local = replace(local, joined=remembered.joined, sequence=remembered.sequence)
-    return merged.with_member(replace(local, sequence=local.sequence + 1)), True
+    local = replace(
+        local.with_nothing_complete(),
+        joined=remembered.joined,
+        sequence=remembered.sequence + 1,
+        # The factor of the backup would otherwise restart a change of the factor that has finished since.
+        replication_factor=remembered.replication_factor,
+    )
+    return merged.with_member(local), True
 
 
 def take_over_placement(roster: Roster, host_id: str) -> Member:
@@ -396,6 +421,21 @@ def choose_participants(roster: Roster, host_id: str, partition: int, available:
     return replicas if replicas.issubset(available) else set()
 
 
+def needs_other_members(roster: Roster, host_id: str, partition: int, available: Collection[str]) -> bool:
+    """Return True if the handoff of ``partition`` on the member ``host_id`` needs one that is not ``available``."""
+    state = roster.members[host_id].partitions[partition]
+    if partition not in roster.owned_partitions[host_id] or state == PartitionState.COMPLETE:
+        replicas = {*roster.owners[partition], *roster.find_members(partition, LISTED_STATES)}
+        return not replicas.issubset(available)
+    if state in HOLDING_STATES:
+        return not choose_participants(roster, host_id, partition, available)
+    return not find_sponsors(roster, partition, [roster.members[other] for other in available])
+
+
+def _is_full(roster: Roster, partition: int, participants: Collection[str]) -> bool:
+    return set(roster.find_members(partition, LISTED_STATES)).issubset(participants)
+
+
 def can_complete(before: Roster, partition: int, participants: Collection[str], replies: Iterable[Member]) -> bool:
     """Return True if a member that has repaired ``partition`` with ``participants`` has every acknowledged row of it.
 
@@ -416,7 +456,7 @@ def can_complete(before: Roster, partition: int, participants: Collection[str], 
     ]
     # A source that is filling again has found out that it lacks rows.
     intact = [member.host_id for member in sources if member.partitions[partition] != PartitionState.FILLING]
-    is_full = set(before.find_members(partition, LISTED_STATES)).issubset(participants)
+    is_full = _is_full(before, partition, participants)
     return before.views[partition].is_read_quorum(intact) or (is_full and bool(sources))
 
 
@@ -440,6 +480,6 @@ def can_release(
         replies: The entries that peers have reported about themselves after the repair.
     """
     complete = {member.host_id for member in replies if member.partitions[partition] == PartitionState.COMPLETE}
-    is_full = set(before.find_members(partition, LISTED_STATES)).issubset(participants)
+    is_full = _is_full(before, partition, participants)
     has_owners = complete.intersection(participants).issuperset(roster.owners[partition])
     return is_full and has_owners and roster.are_owners_complete(partition)

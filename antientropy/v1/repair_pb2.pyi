@@ -369,11 +369,14 @@ class Roster(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     FACTOR_SEQUENCE_FIELD_NUMBER: _builtins.int
+    IS_USED_FIELD_NUMBER: _builtins.int
     created_at: _builtins.int
     """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
     replication_factor: _builtins.int
     factor_sequence: _builtins.int
     """The number of times that the replication factor has been changed."""
+    is_used: _builtins.bool
+    """Whether the cluster has been written to."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Roster.Member]: ...
     @_builtins.property
@@ -388,10 +391,11 @@ class Roster(_message.Message):
         removed: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         replication_factor: _builtins.int = ...,
         factor_sequence: _builtins.int = ...,
+        is_used: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "members", b"members", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "is_used", b"is_used", "members", b"members", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,7 @@ from antientropy import (
     ConfigError,
     MemoryRowStore,
     RepairConfig,
+    Row,
     SchedulerSettings,
     ShardedNode,
     StoreFullError,
@@ -218,6 +219,55 @@ async def test_blocked_handoff_names_its_cause_on_both_nodes(cluster: ShardedClu
     assert {node.status().blocker for node in cluster.nodes.values()} == {""}
 
 
+# --- two clusters of the same name ---
+
+
+async def found_two_clusters(cluster: ShardedCluster) -> None:
+    """Found one cluster on the nodes 4 and 5, and a later one on 1, 2 and 3, on two sides of a network partition."""
+    for left in (1, 2, 3):
+        for right in (4, 5):
+            cluster.network.cut(cluster.endpoint(left), cluster.endpoint(right))
+    await cluster.start(4, 5, seeds=tuple(map(cluster.endpoint, (1, 4, 5))))
+    await cluster[5].wait_ready(timeout_seconds=100)
+    await cluster.start(1, 2, 3)
+    await cluster[3].wait_ready(timeout_seconds=100)
+    cluster.truth = {KEY: Row(KEY, await cluster[1].put(KEY, b"value"), b"value")}
+
+
+@in_cluster
+async def test_cluster_without_rows_joins_the_other_one_even_if_it_is_older(cluster: ShardedCluster) -> None:
+    await found_two_clusters(cluster)
+    cluster.network.heal_all()
+    for _ in range(300):
+        assert await cluster[1].get(KEY) == b"value"
+        await asyncio.sleep(0.2)
+    await cluster.settle()
+    cluster.assert_rows_are_on_exactly_their_owners()
+
+
+@in_cluster
+async def test_later_of_two_clusters_with_rows_stops(cluster: ShardedCluster) -> None:
+    await found_two_clusters(cluster)
+    await cluster[4].put(b"other", b"value")
+    cluster.network.heal_all()
+    await cluster.wait_until(lambda: all("older" in (cluster[number].failure or "") for number in (1, 2, 3)))
+    with fails_with("stopping"):
+        await cluster[1].get(KEY)
+    assert (len(cluster[4].roster.members), cluster.stores[1].get(KEY)) == (2, cluster.truth[KEY])
+
+
+@in_cluster
+async def test_new_nodes_wait_briefly_for_a_seed_before_they_found_a_cluster(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    await cluster.kill(1, 2, 3)
+    del cluster.stores[1]
+    shutil.rmtree(cluster.directory / "1")
+    await asyncio.sleep(5)
+    await cluster.start(1, 4)
+    await asyncio.sleep(2)
+    assert not cluster[1].roster.created_at
+
+
 # --- slow replicas ---
 
 
@@ -290,6 +340,23 @@ async def test_backup_that_lacks_one_write_is_not_read(cluster: ShardedCluster, 
 
 
 @in_cluster
+async def test_start_that_fails_does_not_hide_a_backup_from_the_next_one(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    directory = cluster.directory / "1"
+    backup, directory_backup = back_up(cluster.stores[1]), shutil.copytree(directory, cluster.directory / "backup")
+    await cluster.write([KEY], deleted=True)
+    await cluster.nodes.pop(1).stop()
+    shutil.copytree(directory_backup, directory, dirs_exist_ok=True)
+    cluster.stores[1], cluster.replication_factor = backup, 2
+    with pytest.raises(ClusterError, match="factor"):
+        await cluster.start(1)
+    cluster.replication_factor = None
+    await cluster.start(1)
+    await cluster[1].wait_ready(timeout_seconds=30)
+    assert (await cluster.read_locally(1, KEY)).deleted
+
+
+@in_cluster
 async def test_node_that_crashed_is_not_taken_for_a_backup(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.kill(1, 2, 3)
@@ -336,7 +403,17 @@ async def test_factor_is_changed_only_when_that_can_finish(cluster: ShardedClust
         await cluster[2].set_replication_factor(1)
     await cluster.kill(3)
     with pytest.raises(ClusterError, match=cluster.endpoint(3)):
-        await cluster[1].set_replication_factor(3)
+        await cluster[1].set_replication_factor(1)
+    await cluster[1].set_replication_factor(3)
+    await cluster.wait_until(lambda: not cluster[1].roster.is_changing_factor)
+    await cluster[1].put(KEY, b"value")
+
+
+@in_cluster
+async def test_forced_decommission_keeps_a_majority_of_the_factor(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(2)
+    with pytest.raises(ClusterError, match="setreplicationfactor"):
+        await cluster[2].decommission(force=True)
 
 
 @in_cluster

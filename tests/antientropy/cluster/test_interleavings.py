@@ -24,9 +24,9 @@ from antientropy import (
 )
 from antientropy.cluster.codec import decode_roster, encode_roster
 from antientropy.cluster.exchange import RosterExchange
-from antientropy.cluster.ring import PARTITION_RANGES, ROSTER_KEY
+from antientropy.cluster.ring import ROSTER_KEY
 from antientropy.core.merkle import EMPTY_ROOT
-from antientropy.core.placement import partition_of
+from antientropy.core.placement import PARTITION_RANGES, partition_of
 from antientropy.core.roster import WRITABLE_STATES, Member, PartitionState
 from antientropy.core.versions import version_at
 from antientropy.repair.rpc.codec import write_range

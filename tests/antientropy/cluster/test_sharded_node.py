@@ -26,7 +26,7 @@ async def test_cluster_is_created_when_a_majority_of_the_factor_has_joined(clust
         await cluster[1].wait_ready(timeout_seconds=30)
     with fails_with("not_enough_replicas"):
         await cluster[1].put(b"key", b"value")
-    await cluster.start(2)
+    await cluster.start(2, seeds=(cluster.endpoint(1),))
     await cluster[2].put(b"key", b"value")
     await cluster.start(3)
     await cluster[3].wait_ready(timeout_seconds=30)
@@ -38,7 +38,7 @@ async def test_node_that_is_leaving_does_not_create_the_cluster(cluster: Sharded
     cluster.replication_factor = 2
     await cluster.start(1)
     with patch.object(cluster[1].gossiper, "leave", AsyncMock(side_effect=LifecycleError("not yet"))):
-        await cluster[1]._operations._set_leaving(is_leaving=True)
+        await cluster[1]._commands._set_leaving(is_leaving=True)
         await cluster.start(2, 3)
         await cluster[2].wait_ready(timeout_seconds=30)
         assert not any(cluster[1]._ring.change_counts), "node 1 must never have held a partition"

@@ -13,8 +13,8 @@ from antientropy.core.quorum import View, reconcile
 FACTORS = pytest.mark.parametrize("factor", [1, 2, 3, 4, 5])
 
 
-def build_view(factor: int, complete: str, filling: str = "") -> View:
-    return View.build(factor, dict.fromkeys(complete + filling, 1), complete)
+def build_view(factor: int, complete: str, filling: str = "", read_factor: int = 0) -> View:
+    return View.build(factor, read_factor or factor, dict.fromkeys(complete + filling, 1), complete, cluster=None)
 
 
 def list_quorums(view: View, is_quorum: Callable[[Collection[str]], bool]) -> list[set[str]]:
@@ -62,6 +62,13 @@ def test_write_under_a_higher_factor_is_found_while_the_factor_is_lowered() -> N
     """Rule 3: a majority of the lower factor may consist of members that the write has missed."""
     for higher, lower in ((3, 1), (5, 3), (5, 1), (3, 2)):
         assert_overlap(build_view(higher, "abcde"[:higher]), build_view(lower, "abcde"[:higher]))
+
+
+def test_lowering_the_factor_tolerates_as_many_lost_disks_as_before() -> None:
+    lowering = build_view(3, "cde", "ab", read_factor=5)
+    assert not lowering.is_read_quorum("de"), "a row may have been acknowledged by a, b and c"
+    assert lowering.is_read_quorum("cde")
+    assert not lowering.can_lose("c")
 
 
 def test_last_complete_member_is_not_a_read_quorum() -> None:

@@ -25,6 +25,8 @@ from antientropy.core.roster import (
     find_sponsors,
     follow_placement,
     merge_peer_roster,
+    needs_other_members,
+    prepare_merge,
 )
 from antientropy.limits import REMOVED_MEMBERS_MAX
 
@@ -67,10 +69,10 @@ def test_states() -> None:
     assert [int(state) for state in PartitionState] == [0, 1, 2, 3, 4], "stores and peers depend on the numbers"
 
 
-def test_merge_keeps_the_latest_entry_and_the_oldest_cluster() -> None:
+def test_merge_keeps_the_latest_entry() -> None:
     old, new, wiped = member("a", sequence=4), member("a", sequence=5, generation=11), member("a", joined=12)
     assert roster(new, created_at=0).merge(roster(old, member("b"))) == roster(new, member("b"))
-    assert roster(new, created_at=7).merge(roster(wiped)) == roster(wiped, created_at=7)
+    assert roster(new).merge(roster(wiped)) == roster(wiped)
     assert Roster().merge(Roster()).created_at == 0
 
 
@@ -89,11 +91,11 @@ def test_oldest_removals_are_forgotten_first() -> None:
     assert full.merge(Roster(removed={"a": 10**9})).removed.keys() ^ full.removed.keys() == {"a", "host0"}
 
 
-def test_latest_factor_of_the_oldest_cluster_applies() -> None:
+def test_latest_factor_of_the_cluster_applies() -> None:
     first = roster(member("a"))
     changed = replace(first, replication_factor=1, factor_sequence=1)
     assert first.merge(changed) == changed
-    assert first.merge(replace(changed, created_at=101)) == first.merge(replace(changed, created_at=0)) == first
+    assert first.merge(replace(changed, created_at=0)) == first
 
 
 @pytest.mark.parametrize("factor", [1, 5])
@@ -101,7 +103,7 @@ def test_placement_follows_the_higher_factor_and_quorums_the_lower_until_all_hav
     adopters = [member(name, replication_factor=factor) for name in "abcde"]
     during = replace(roster(*adopters, member("f", is_leaving=True)), replication_factor=factor)
     assert (during.is_changing_factor, len(during.owners[0])) == (True, max(3, factor))
-    assert during.views[0].factor == min(3, factor)
+    assert (during.views[0].factor, during.views[0].read_factor) == (min(3, factor), 3)
     after = during.with_member(member("f", replication_factor=factor))
     assert (after.is_changing_factor, len(after.owners[0]), after.views[0].factor) == (False, factor, factor)
 
@@ -258,7 +260,7 @@ def test_release_needs_every_owner_to_have_participated_and_to_be_complete_after
 
 def test_peer_cannot_change_the_local_entry() -> None:
     me = member("me", COMPLETE, sequence=5)
-    assert merge_peer_roster(roster(me), "me", roster(member("me"), member("a"), created_at=200)) == (
+    assert merge_peer_roster(roster(me), "me", roster(member("me"), member("a"))) == (
         roster(me, member("a")),
         False,
     )
@@ -279,6 +281,35 @@ def test_restored_store_is_incomplete_and_supersedes_what_the_cluster_remembers(
     assert roster(remembered).merge(merged) == merged
 
 
-def test_member_of_a_cluster_that_was_created_a_second_time_is_incomplete() -> None:
-    merged, may_lack_rows = merge_peer_roster(roster(member("me", COMPLETE)), "me", roster(created_at=99))
-    assert (merged, may_lack_rows) == (roster(member("me", FILLING, sequence=1), created_at=99), True)
+def test_restored_store_keeps_the_factor_that_its_member_had_adopted() -> None:
+    backup, remembered = member("me", replication_factor=5), member("me", sequence=1)
+    assert not merge_peer_roster(roster(backup), "me", roster(remembered))[0].is_changing_factor
+
+
+def test_enrollment_waits_for_a_second_holder_although_one_is_a_read_quorum() -> None:
+    members = [member(name, state, replication_factor=1) for name, state in (("a", COMPLETE), ("b", DRAINING))]
+    leaving = [replace(entry, is_leaving=True) for entry in members]
+    for state, is_waiting in ((ENROLLING, True), (FILLING, False)):
+        view = replace(roster(member("me", state, replication_factor=1), *leaving), replication_factor=1)
+        assert needs_other_members(view, "me", 0, {"me", "a"}) == is_waiting
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "outcome"),
+    [
+        ((100, False), (99, False), "joins"),
+        ((100, False), (101, True), "joins"),
+        ((100, False), (101, False), "ignores"),
+        ((100, True), (99, False), "ignores"),
+        ((100, True), (99, True), "ignores"),
+        ((100, False), (100, True), "merges"),
+        ((100, True), (0, False), "merges"),
+    ],
+)
+def test_only_a_member_without_rows_changes_to_another_cluster(
+    own: tuple[int, bool], other: tuple[int, bool], outcome: str
+) -> None:
+    local = replace(roster(member("me", COMPLETE), member("peer"), created_at=own[0]), is_used=own[1])
+    remote = replace(roster(member("a", COMPLETE), created_at=other[0]), is_used=other[1])
+    expected = {"joins": roster(member("me", sequence=1), created_at=0), "ignores": None, "merges": local}[outcome]
+    assert prepare_merge(local, "me", remote, is_configured=True) == expected

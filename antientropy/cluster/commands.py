@@ -1,4 +1,4 @@
-"""The operations that change a cluster: decommission, removal, cleanup, recreation and a new replication factor.
+"""The commands that change a cluster: decommission, removal, cleanup, recreation and a new replication factor.
 
 The methods of :class:`~antientropy.ShardedNode` with the same names document their arguments and errors.
 """
@@ -13,6 +13,7 @@ from dataclasses import replace
 from antientropy.cluster.exchange import RosterExchange
 from antientropy.cluster.handoff import Handoff
 from antientropy.cluster.ring import REMOVED_MESSAGE, Ring
+from antientropy.core.quorum import count_majority
 from antientropy.core.roster import Roster
 from antientropy.errors import ClusterError
 from antientropy.stores.base import RowStore
@@ -23,7 +24,7 @@ from peerkit.logs import get_logger
 logger = get_logger(__name__)
 
 
-class Operations:
+class Commands:
     """Checks and performs an operator's commands on one member, and knows whether that member is still running."""
 
     def __init__(
@@ -108,9 +109,15 @@ class Operations:
     def _check_enough_remain(self, host_ids: Collection[str], *, force: bool) -> None:
         counted = set(host_ids) - {self._ring.host_id}
         others = [member for member in self._ring.roster.staying_members if member.host_id in counted]
+        required = self._ring.roster.replication_factor
         if not others:
             raise ClusterError("cannot decommission the last node of the cluster that is up")
-        if not force and len(others) < (required := self._ring.roster.replication_factor):
+        if len(others) < count_majority(required):
+            raise ClusterError(
+                f"cannot decommission: {len(others)} live nodes would remain, which cannot serve requests with "
+                f"replication factor {required}; add or start a node, or use nodetool setreplicationfactor first"
+            )
+        if not force and len(others) < required:
             raise ClusterError(
                 f"cannot decommission: {len(others)} live nodes would remain, but the replication factor is "
                 f"{required}; add or start a node first, or force the decommission and keep fewer copies"
@@ -159,7 +166,7 @@ class Operations:
             raise ClusterError(f"cannot remove {host_id}: the list of removed members is full of later generations")
         if any(view.host_id == host_id and view.status != Status.REMOVED for view in self._gossiper.members()):
             self._gossiper.remove(host_id)
-        await self._ring.merge(removal)
+        await self._ring.remove(removal)
         await self._exchange.exchange_with(self._ring.roster.members)
 
     def _check_removal(self, host_id: str, reached_count: int) -> None:
@@ -211,19 +218,23 @@ class Operations:
         """Start to change the replication factor of the cluster."""
         self.check_running()
         ring = self._ring
-        await self._exchange_with_all("cannot change the replication factor")
+        # An operator can always go back, because a member that fails during a change keeps it from finishing.
+        if ring.roster.is_changing_factor and factor in ring.roster.factors:
+            await self._exchange.exchange_with(ring.roster.members)
+        else:
+            await self._exchange_with_all("cannot change the replication factor")
 
         def change(roster: Roster) -> Roster:
             if factor == roster.replication_factor:
                 return roster
             if not roster.created_at:
                 raise ClusterError("cannot change the replication factor: the cluster has not been created yet")
-            if roster.is_changing_factor:
+            if roster.is_changing_factor and factor not in roster.factors:
                 raise ClusterError(
                     f"cannot change the replication factor: the change to {roster.replication_factor} has not "
                     "finished; see nodetool netstats"
                 )
-            if factor > (count := len(roster.staying_members)):
+            if factor not in roster.factors and factor > (count := len(roster.staying_members)):
                 raise ClusterError(f"cannot keep {factor} copies of each row on {count} nodes; add nodes first")
             logger.info("changing the replication factor from %d to %d", roster.replication_factor, factor)
             return replace(roster, replication_factor=factor, factor_sequence=roster.factor_sequence + 1)
