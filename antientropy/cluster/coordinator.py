@@ -50,13 +50,14 @@ class _ViewChangedError(Exception):
     """The view of a partition has changed during a phase, which must therefore start again."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Phase:
     """One operation on the replicas of partitions that have the same view."""
 
     view: View
     operation: Operation
     deadline: float
+    has_quorum: bool = False
 
     def find_partitions(self) -> Collection[int]:
         """Return the partitions that the operation concerns. Only a phase that is delayed or fails needs them."""
@@ -128,6 +129,9 @@ class Coordinator:
         async def read_versions(view: View, keys: list[bytes]) -> int:
             phase = _create_read(view, keys, ReadOperation.KIND_VERSIONS, deadline)
             await self._wait_for_replicas(phase, view.is_write_quorum)
+            if not self._ring.roster.is_used:
+                await self._mark_used()
+                return 0
             columns = [result.versions for result in (await self._query(phase)).values()]
             if any(len(column) != len(keys) for column in columns):
                 raise RequestError(Reason.REPLICA_FAILURE, "a replica returned the wrong number of versions")
@@ -151,6 +155,13 @@ class Coordinator:
             raise RequestError(Reason.WRITE_TIMEOUT, f"{error}; the write may still be applied") from None
         return results
 
+    async def _mark_used(self) -> None:
+        """Tie this member to its cluster before the first write. That changes all views, so the replicas follow."""
+        try:
+            await self._ring.mark_used()
+        except StoreError as error:
+            raise RequestError(Reason.STORAGE, f"cannot save the roster: {error}") from None
+
     async def _store(self, rows: Mapping[bytes, Row], deadline: float, *, is_write_back: bool) -> None:
         """Send ``rows`` to all live replicas, and wait until a write quorum has each of them on disk."""
 
@@ -160,10 +171,11 @@ class Coordinator:
             phase = _Phase(view, operation, deadline)
             try:
                 live_members = await self._wait_for_replicas(phase, view.is_write_quorum)
-            except RequestError as error:  # Under an earlier view, the rows may have reached some replicas.
-                raise RequestError(
-                    Reason.REPLICA_FAILURE, f"the replicas changed during the request: {error}"
-                ) from None
+            except RequestError as error:
+                if is_write_back:
+                    raise
+                # Under an earlier view, the rows may have reached some replicas.
+                raise RequestError(Reason.REPLICA_FAILURE, f"the replicas changed during the write: {error}") from None
             for host_id in view.writable - live_members:
                 self._exchange.record_missed_write(host_id)
             await self._collect(phase, sorted(live_members), view.is_write_quorum)
@@ -275,9 +287,9 @@ class Coordinator:
             return await self._collect(phase, [local_id], lambda host_ids: local_id in host_ids)
         live_members = await self._wait_for_replicas(phase, view.is_read_quorum)
 
-        def rank(host_id: str) -> tuple[bool, float, bool, str]:
+        def rank(host_id: str) -> tuple[float, bool, bool, str]:
             # Ties go to the members that follow this one, which spreads the load.
-            return host_id != local_id, self._get_link(host_id).slow_at, host_id < local_id, host_id
+            return self._get_link(host_id).slow_at, host_id != local_id, host_id < local_id, host_id
 
         return await self._collect(phase, sorted(view.complete & live_members, key=rank), view.is_read_quorum)
 
@@ -380,7 +392,7 @@ class Coordinator:
             if not done:
                 for host_id in expected.intersection(calls.values()):
                     expected.remove(host_id)
-                    self._get_link(host_id).slow_at = now()
+                    self._get_link(host_id).record_slow_read()
             for task in [task for task in calls if task in done]:
                 host_id = calls.pop(task)
                 try:
@@ -389,6 +401,7 @@ class Coordinator:
                 except RequestError as error:
                     failures[host_id] = error
                     expected.discard(host_id)
+        phase.has_quorum = True
         return results
 
     def _combine_failures(self, failures: Mapping[str, RequestError]) -> RequestError:
@@ -433,7 +446,8 @@ class Coordinator:
         error = None if task.cancelled() else task.exception()
         if not isinstance(error, RequestError | TimeoutError | _ViewChangedError | None):
             logger.error("a call to a replica failed unexpectedly", exc_info=error)
-        if error is not None and isinstance(phase.operation, WriteOperation):
+        is_repeated = isinstance(error, _ViewChangedError) and not phase.has_quorum
+        if error is not None and isinstance(phase.operation, WriteOperation) and not is_repeated:
             self._exchange.record_missed_write(host_id)
             if not isinstance(error, _ViewChangedError):
                 endpoint = self._ring.roster.endpoints.get(host_id, host_id)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
@@ -17,11 +19,16 @@ from antientropy.v1 import repair_pb2 as pb
 
 Operation = ReadOperation | WriteOperation
 
+#: The duration from which a read counts as slow. If all replicas are that slow, reads alternate between them.
+_SLOW_READ_SECONDS: Final = 0.02
+#: How long reads avoid a replica that was slow. One read then finds out whether it still is.
+_SLOW_MEMORY_SECONDS: Final = 10.0
+
 
 class ReplicaLink:
-    """Sends operations to one member, with at most one read and one write in flight.
+    """Sends operations to one member, with at most one read, one scan and one write in flight.
 
-    A replica that hangs therefore costs two calls and two bounded queues, however many requests pass it by.
+    A replica that hangs therefore costs three calls and three bounded queues, however many requests pass it by.
 
     Args:
         host_id: The host ID of the member.
@@ -38,20 +45,31 @@ class ReplicaLink:
         self._host_id = host_id
         self._call = call
         self._exchange_rosters = exchange_rosters
-        self._reads: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
+        self._reads: Batcher[Operation, Result] = Batcher(self._send_timed, size_of=_measure)
+        self._scans: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
         self._writes: Batcher[Operation, Result] = Batcher(self._send_all, size_of=_measure)
         self._exchanges: Batcher[None, bool] = Batcher(self._exchange_once, size_of=lambda _: 1)
-        self.slow_at = 0.0
-        """The time on the event loop's clock at which the member last kept a read waiting."""
+        self._batchers = (self._reads, self._scans, self._writes, self._exchanges)
+        self._slow_at = -math.inf
+
+    @property
+    def slow_at(self) -> float:
+        """The time on the event loop's clock at which the member was last slow to read, or -inf if that is long ago."""
+        is_recent = asyncio.get_running_loop().time() < self._slow_at + _SLOW_MEMORY_SECONDS
+        return self._slow_at if is_recent else -math.inf
+
+    def record_slow_read(self) -> None:
+        """Make reads prefer other replicas for a while."""
+        self._slow_at = asyncio.get_running_loop().time()
 
     @property
     def is_idle(self) -> bool:
         """True if nothing is queued or in flight."""
-        return self._reads.is_idle and self._writes.is_idle and self._exchanges.is_idle
+        return all(batcher.is_idle for batcher in self._batchers)
 
     async def close(self) -> None:
         """Wait for the calls in flight."""
-        for batcher in (self._reads, self._writes, self._exchanges):
+        for batcher in self._batchers:
             await batcher.close()
 
     async def execute(self, operation: Operation) -> Result:
@@ -60,7 +78,10 @@ class ReplicaLink:
         Raises:
             RequestError: The member cannot be reached, or the operation failed.
         """
-        result = await (self._writes if isinstance(operation, WriteOperation) else self._reads).submit(operation)
+        if isinstance(operation, WriteOperation):
+            result = await self._writes.submit(operation)
+        else:
+            result = await (self._scans if operation.kind == ReadOperation.KIND_SCAN else self._reads).submit(operation)
         if result.reason:
             is_known = result.reason in tuple(Reason)
             raise RequestError(Reason(result.reason) if is_known else Reason.REPLICA_FAILURE, result.detail)
@@ -72,6 +93,15 @@ class ReplicaLink:
 
     async def _exchange_once(self, callers: list[None]) -> list[bool]:
         return [await self._exchange_rosters()] * len(callers)
+
+    async def _send_timed(self, operations: list[Operation]) -> list[Result]:
+        now = asyncio.get_running_loop().time
+        started_at = now()
+        try:
+            return await self._send_all(operations)
+        finally:
+            if now() - started_at > _SLOW_READ_SECONDS:
+                self.record_slow_read()
 
     async def _send_all(self, operations: list[Operation]) -> list[Result]:
         results: list[Result] = []

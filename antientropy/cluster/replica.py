@@ -193,23 +193,24 @@ class LocalReplica:
         if not self._has_view(write.view, write.partitions, is_write=True):
             return Result(has_other_view=True)
         try:
-            is_rejected = await self._commits.submit(write)
+            rejected_rows = await self._commits.submit(write)
         except RequestError as error:
             return _encode_error(error)
-        if is_rejected:
+        if rejected_rows:
             await ring.wait_saved()  # The store closes a partition before the roster shows that.
         # A newcomer that this node has learned of in the meantime may have copied the partition before the commit.
         if ring.roster is not roster and not self._has_view(write.view, write.partitions, is_write=True):
             return Result(has_other_view=True)
-        # A write-back is rejected only if it is older than a purge. A member that is still filling will get such a row
-        # from its sources, which have all been repaired since.
-        is_complete = ring.host_id in ring.roster.views[next(iter(write.partitions))].complete
-        if is_rejected and (is_complete or not write.is_write_back):
+        # A member that is still filling need not accept a write-back from before a purge. It will get that row from
+        # its sources, which have all been repaired since.
+        if write.is_write_back and ring.host_id not in ring.roster.views[next(iter(write.partitions))].complete:
+            rejected_rows = [row for row in rejected_rows if not self._store.is_older_than_purge(row)]
+        if rejected_rows:
             return _encode_error(RequestError(Reason.TOO_OLD, _TOO_OLD_MESSAGE))
         return Result()
 
-    async def _commit(self, writes: list[_Write]) -> list[bool]:
-        """Commit ``writes`` in one transaction, and return for each whether the store rejected one of its rows."""
+    async def _commit(self, writes: list[_Write]) -> list[list[Row]]:
+        """Commit ``writes`` in one transaction, and return for each the rows that the store rejected."""
         now = asyncio.get_running_loop().time
         rows = [row for write in writes if not write.is_write_back for row in write.rows]
         write_backs = [row for write in writes if write.is_write_back for row in write.rows]
@@ -223,7 +224,7 @@ class LocalReplica:
             raise self._report_failure("a write", error) from None
         self._metrics.increment("antientropy_commit_seconds_total", now() - started_at)
         self._healthy_at = min(self._healthy_at, self._failed_at + _DISK_RECOVERY_SECONDS)
-        return [bool(rejected) and not rejected.isdisjoint(write.rows) for write in writes]
+        return [list(rejected.intersection(write.rows)) if rejected else [] for write in writes]
 
 
 def _encode_error(error: RequestError) -> Result:

@@ -27,8 +27,8 @@ from antientropy.core.roster import (
     Member,
     PartitionState,
     Roster,
-    prepare_merge,
     merge_peer_roster,
+    prepare_merge,
 )
 from antientropy.core.tombstones import Buckets
 from antientropy.errors import ClusterError, PeerMessageError, StoreCorruptError

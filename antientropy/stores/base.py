@@ -389,6 +389,17 @@ class RowStore(ABC):
         """The number of rows rejected by a watermark or a closed bucket since the store was opened."""
         return self._rows_rejected
 
+    def is_older_than_purge(self, row: Row) -> bool:
+        """Check whether a tombstone for a row may have been purged.
+
+        Args:
+            row: The row.
+
+        Returns:
+            True if its version is below the purge watermark of its bucket.
+        """
+        return self._watermarks.is_expired(row.token, row.version)
+
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
         """Store each row that wins over the stored row for its key, by ``(version, digest)``.
 

@@ -284,6 +284,23 @@ async def test_replicas_that_hang_delay_only_the_keys_that_have_no_quorum(cluste
         assert [getattr(error, "reason", None) for error in await stuck] == ["write_timeout", "read_timeout"]
 
 
+@in_cluster
+async def test_reads_avoid_a_replica_that_is_only_somewhat_slow(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    handlers, slow_reads = cluster[2].repair_service.peer_service.cluster_handlers, []
+    read = handlers["Read"]
+
+    async def read_slowly(request: object) -> Any:
+        slow_reads.append(request)
+        await asyncio.sleep(0.05)
+        return await read(request)
+
+    with patch.dict(handlers, Read=read_slowly):
+        for _ in range(20):
+            await cluster[1].get(KEY)
+    assert len(slow_reads) == 1
+
+
 # --- catching up ---
 
 

@@ -293,17 +293,15 @@ async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_repeated(cl
 @in_cluster
 async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
-    key = await start_pair(cluster)
+    key, is_first = await start_pair(cluster), iter([True])
     with (
         patch("antientropy.cluster.handoff.follow_placement", side_effect=never_drain),
-        Gate(cluster.stores[2], "write") as gate,
+        Gate(cluster.stores[2], "write", lambda *_: next(is_first, False)) as gate,
     ):
         write = asyncio.create_task(cluster[2].put(key, b"late"))
         await gate.wait_for_call()
         await begin_decommission(cluster[2])
         await cluster.wait_until(lambda: cluster.host_id(1) in cluster[1].roster.views[partition_of(key)].complete)
-        gate.let_one_pass()
-        await asyncio.sleep(1)
         gate.let_one_pass()
         await write
         assert (await cluster.read_locally(1, key)).value == b"late"

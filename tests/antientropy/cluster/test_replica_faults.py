@@ -113,6 +113,7 @@ async def test_node_with_a_full_disk_coordinates_and_serves_reads_but_is_not_rea
 @on_machines
 async def test_node_is_ready_again_once_its_disk_works_even_if_no_client_writes(nodes: Machines) -> None:
     await nodes.found()
+    await nodes[1].put(KEY, b"Rome")
     with fill_disks(nodes, 1), patch.object(nodes[1].store, "write_metadata", side_effect=StoreFullError("disk full")):
         await nodes[1].put(KEY, VALUE)
         await asyncio.sleep(15)
