@@ -1,8 +1,12 @@
 """Recognizes a store that was restored from a backup, and may therefore lack writes that it has acknowledged.
 
-The *position* of a store is the generation of its member and its number of commits. Two places outside the store record
-it: a file in the gossiper's data directory, after every commit, and a gossip value, which peers remember even if the
-whole directory is restored. A store is a backup unless it has reached both.
+Two things outside the store remember how far it had come:
+
+* The *commit marker*, a file in the gossiper's data directory, has the generation of the member and the number of
+  commits, as of the last one. It reveals every backup of the store alone.
+* The rosters of the peers have the member's entry, whose sequence number rises at each *checkpoint*: periodically while
+  rows are written, and at a shutdown. They reveal a backup of the whole directory from before the last checkpoint
+  (:func:`~antientropy.core.roster.merge_peer_roster`).
 """
 
 from __future__ import annotations
@@ -15,16 +19,10 @@ from typing import Final
 
 from antientropy.errors import StoreError
 from antientropy.stores.base import RowStore
-from gossiper import AsyncGossiper
 from peerkit.files import read_file, sync_directory, sync_file
 
 #: The name of the file in the gossiper's data directory.
 MARKER_NAME: Final = "rows.commit"
-#: The gossip key under which a member publishes its position.
-POSITION_KEY: Final = "antientropy.commit"
-#: The position that a node publishes while it joins. It replaces what the peers remember, so no store may count as
-#: having reached it. Otherwise a crash at that moment would hide a backup from the next start.
-UNKNOWN_POSITION: Final = f"{'f' * 16}:{'f' * 16}"
 _POSITION_PATTERN: Final = re.compile(r"[0-9a-f]{16}:[0-9a-f]{16}")
 
 
@@ -34,25 +32,19 @@ def _format_position(generation: int, commit_count: int) -> str:
 
 
 class CommitMarker:
-    """Records the position of one store. Its methods may block, and are thread-safe.
+    """Records the generation and the last commit of one store. Its methods may block, and are thread-safe.
 
     The file is not flushed after a commit, because that would double its cost. It survives a crash of the process.
     After a power failure its position may be too low, but it is never too high.
     """
 
-    def __init__(self, gossiper: AsyncGossiper, store: RowStore) -> None:
-        self._gossiper = gossiper
+    def __init__(self, data_dir: Path | None, store: RowStore) -> None:
         self._store = store
-        data_dir = gossiper.config.data_dir
         self._path = None if data_dir is None else Path(data_dir) / MARKER_NAME
         self._lock = threading.Lock()
         self._generation: int | None = None
-        self._position = ""
-
-    @property
-    def position(self) -> str:
-        """The last position that was recorded. Until the store has been checked, it is the one that peers remember."""
-        return self._position or self._gossiper.previous_values.get(POSITION_KEY, _format_position(0, 0))
+        self.has_new_commits = False
+        """Whether rows have changed since the last checkpoint, which resets this."""
 
     def is_store_behind(self, generation: int) -> bool:
         """Return True unless the store, which was last used in ``generation``, is known to have all of its commits."""
@@ -62,7 +54,7 @@ class CommitMarker:
             recorded = ""
         if not _POSITION_PATTERN.fullmatch(recorded):
             return True
-        return _format_position(generation, self._store.commit_count) < max(recorded, self.position)
+        return _format_position(generation, self._store.commit_count) < recorded
 
     def start_generation(self, generation: int) -> None:
         """Record all further commits as part of ``generation``, which the store's roster must already name.
@@ -82,7 +74,8 @@ class CommitMarker:
                     _overwrite(self._path, position.encode(), is_durable=is_durable)
                 except OSError as error:
                     raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
-            self._generation, self._position = generation, position
+            self._generation = generation
+            self.has_new_commits |= not is_durable
 
 
 def _overwrite(path: Path, data: bytes, *, is_durable: bool) -> None:

@@ -25,7 +25,7 @@ from antientropy.core.quorum import count_majority
 from antientropy.core.roster import Member, PartitionState, Roster, find_replaced_members, take_over_placement
 from antientropy.core.tokens import TokenRange
 from antientropy.core.tombstones import WATERMARK_KEYS, Watermarks
-from antientropy.errors import PeerMessageError
+from antientropy.errors import PeerMessageError, StoreError
 from antientropy.repair.rpc.codec import decode_purge_watermarks, encode_purge_watermarks
 from antientropy.repair.rpc.transport import CallError
 from antientropy.repair.service import RepairService
@@ -39,6 +39,8 @@ logger = get_logger(__name__)
 _PEERS_PER_ROUND: Final = 3
 #: The deadline for an exchange. The peer saves its roster before it replies, which takes one fsync.
 _TIMEOUT_SECONDS: Final = 5.0
+#: The number of gossip intervals between two checkpoints in the whole cluster. All members must save each of them.
+_CHECKPOINT_INTERVALS: Final = 10
 #: The number of gossip intervals for which a new cluster waits for seeds that have not joined it.
 _SEED_WAIT_INTERVALS: Final = 5
 _BLOCKER_CHARACTERS_MAX: Final = 1_000
@@ -77,6 +79,7 @@ class RosterExchange:
         self._random = random
         self._clock = clock
         self._log_limiter = LogLimiter()
+        self._checkpoint_due_at = 0.0
         self._rivals: dict[str, str] = {}
         """The endpoint of each removed member that has itself removed this one, by host ID."""
         self._other_factors: dict[str, int] = {}
@@ -245,6 +248,10 @@ class RosterExchange:
         # A node that has lost its whole disk returns under a new host ID. Its old entry would block handoffs for good.
         if not gossiper.has_run_before:
             await ring.update_member(lambda roster: take_over_placement(roster, ring.host_id))
+        if (now := asyncio.get_running_loop().time()) >= self._checkpoint_due_at:
+            intervals = _CHECKPOINT_INTERVALS * len(ring.roster.members)
+            self._checkpoint_due_at = now + intervals * gossiper.config.interval_seconds
+            await ring.save_checkpoint()
         if (removals := self._find_removals(views)).removed:
             await ring.remove(removals)
         peers = [
@@ -262,6 +269,14 @@ class RosterExchange:
         if not ring.roster.created_at:
             await ring.update(self._create_cluster)
         await self._publish()
+
+    async def share_last_checkpoint(self) -> None:
+        """Send a checkpoint to the peers during a shutdown, so that they recognize every earlier backup."""
+        # Neither a full disk, a hung peer nor a gossiper that has failed may keep the node from stopping.
+        with suppress(StoreError, TimeoutError, NotRunningError):
+            async with asyncio.timeout(self._gossiper.config.shutdown_grace_seconds):
+                await self._ring.save_checkpoint()
+                await self.exchange_with(self._ring.roster.members)
 
     async def notify_lagging_peers(self) -> None:
         """Report to each member that is up again, or has failed a write, that it should catch up.

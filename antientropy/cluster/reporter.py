@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final
 
 from antientropy.cluster.admin import JOINING_KEY
-from antientropy.cluster.backups import POSITION_KEY, UNKNOWN_POSITION
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.replica import LocalReplica
 from antientropy.cluster.ring import DIGEST_KEY, Ring
@@ -27,12 +26,11 @@ logger = get_logger(__name__)
 INITIAL_VALUES: Final = {
     DIGEST_KEY: "starting".ljust(16, "."),
     JOINING_KEY: "0",
-    POSITION_KEY: UNKNOWN_POSITION,
     "LOAD": "unknown".ljust(15, "."),
 }
 #: The number of gossip intervals for which the handoff may be blocked before that is logged.
 _BLOCKED_INTERVALS_MAX: Final = 10
-#: The minimum time between two publications of the store's size and position, in gossip intervals.
+#: The minimum time between two publications of the store's size, in gossip intervals.
 _LOAD_INTERVALS: Final = 10
 #: The start of every health reason that this module sets. Any other reason belongs to the application.
 _REASON_PREFIX: Final = "store: "
@@ -79,15 +77,8 @@ class Reporter:
         if now >= self._load_due_at and not failure:
             self._load_due_at = now + _LOAD_INTERVALS * interval_seconds
             values["LOAD"] = f"{await asyncio.to_thread(lambda: self._store.stored_bytes):.9e}"
-            values[POSITION_KEY] = ring.marker.position
         await self._publish(values)
         await self._replica.probe_disk()
-
-    async def publish_position(self) -> None:
-        """Publish the last position of the store, so that peers recognize every earlier backup."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._gossiper.config.shutdown_grace_seconds):
-                await self._publish({POSITION_KEY: self._ring.marker.position})
 
     async def _publish(self, values: dict[str, str]) -> None:
         with suppress(GossipError):  # An operator may have disabled gossip.

@@ -54,6 +54,8 @@ REMOVED_MESSAGE: Final = (
 )
 #: The replication factor of a new cluster whose nodes are not configured with one.
 DEFAULT_FACTOR: Final = 3
+#: The amount by which a checkpoint raises the sequence number. A backup cannot make up for it by a few restarts.
+_CHECKPOINT_STEP: Final = 1_000
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
@@ -100,7 +102,7 @@ class Ring:
         """True from the start, and after finding that rows are missing, until the owned partitions are complete."""
         self.rejection = ""
         """The reason why this node cannot join the cluster that it has found, or an empty string."""
-        self.marker: Final = CommitMarker(gossiper, store)
+        self._marker = CommitMarker(gossiper.config.data_dir, store)
 
     async def open(self) -> None:
         """Load the roster, and bring this member's entry up to date. The gossiper must have started.
@@ -132,7 +134,9 @@ class Ring:
                 joined=info.generation,
                 generation=info.generation,
             )
-        elif any(member.partitions) and await in_thread(self._executor, self.marker.is_store_behind, member.generation):
+        elif any(member.partitions) and await in_thread(
+            self._executor, self._marker.is_store_behind, member.generation
+        ):
             logger.warning("the store may be a backup, so it serves no reads until it has been repaired with its peers")
             member = member.with_nothing_complete()
         member = replace(
@@ -295,6 +299,12 @@ class Ring:
         await self.update(change)
         return is_merged
 
+    async def save_checkpoint(self) -> None:
+        """Make this member's entry later than that of every backup so far, if rows have changed since the last time."""
+        if self._marker.has_new_commits:
+            self._marker.has_new_commits = False
+            await self.update_member(lambda _: replace(self.member, sequence=self.member.sequence + _CHECKPOINT_STEP))
+
     async def mark_used(self) -> None:
         """Record that the cluster, if it has been created, is being written to, as :meth:`update` does."""
         await self.update(lambda roster: replace(roster, is_used=bool(roster.created_at)))
@@ -319,7 +329,7 @@ class Ring:
             self._store.write_metadata(ROSTER_KEY, data)
             self._write_open_partitions(is_open)
             # This comes last, so that a backup is recognized again until its saved roster says what it lacks.
-            self.marker.start_generation(member.generation)
+            self._marker.start_generation(member.generation)
 
         try:
             await in_thread(self._executor, save)

@@ -126,11 +126,6 @@ class GossiperBase:
         """True if the data directory or a peer remembers an earlier run of this node's host id."""
         return self._runner.startup_result.has_run_before
 
-    @property
-    def previous_values(self) -> Mapping[str, str]:
-        """The values that this node published during its previous run, if other members still remember them."""
-        return self._runner.startup_result.previous_values
-
     def info(self) -> NodeInfo:
         """Return information about the local node.
 

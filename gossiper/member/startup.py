@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -41,8 +41,6 @@ class StartupResult:
     host_id: str
     previous_generation: int
     """The highest generation of the node's earlier runs, or 0 for a new node."""
-    previous_values: Mapping[str, str]
-    """The values that the node published during its previous run, as remembered by its peers."""
     has_run_before: bool
     """True if the data directory or a peer remembers an earlier run of this host id."""
 
@@ -146,7 +144,7 @@ async def prepare_start(
     )
     previous_generation = _find_previous_generation(identity, inheritance, generation)
     has_run_before = identity.generation is not None or bool(inheritance.host_id_generation)
-    return request, StartupResult(identity.host_id, previous_generation, inheritance.previous_values, has_run_before)
+    return request, StartupResult(identity.host_id, previous_generation, has_run_before)
 
 
 def _choose_generation(

@@ -9,7 +9,7 @@ that lists this node without a host id (CASSANDRA-16588).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossiper.core.application_states import (
@@ -48,8 +48,6 @@ class Inheritance:
     """The highest generation that the cluster knows for this endpoint, or 0 if it knows none."""
     host_id_generation: int
     """The highest generation that the cluster knows for this host id at any endpoint, or 0 if it knows none."""
-    previous_values: Mapping[str, str]
-    """The application states of that generation."""
     replaces: str | None
     """The value of REPLACES to publish."""
     rejoined_generation: int
@@ -209,7 +207,6 @@ class IdentityCheck:
         return Inheritance(
             endpoint_generation=max(generations),
             host_id_generation=0 if last_run is None else last_run.generation,
-            previous_values={} if last_run is None else dict(state.table.get_view(last_run).metadata),
             replaces=self._build_replaces(replaced, superseded),
             rejoined_generation=self._get_rejoined_generation(),
             is_replacement=replaced is not None,

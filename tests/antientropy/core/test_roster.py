@@ -119,7 +119,7 @@ def test_factor_is_adopted_once_the_partitions_are_repaired_and_their_owners_com
 def test_view_changes_with_whatever_could_change_a_quorum() -> None:
     a, b = member("a", COMPLETE), member("b", FILLING)
     view = roster(a, b).views[0]
-    assert (view.complete, view.writable) == ({"a"}, {"a", "b"})
+    assert (sorted(view.complete), sorted(view.writable)) == (["a"], ["a", "b"])
     assert roster(a.with_states({1: COMPLETE}), b, member("c", ENROLLING), member("d", DRAINING)).views[0] == view
     others = [
         roster(a),

@@ -399,18 +399,6 @@ async def test_replacement_fails_if_the_cluster_dies_before_it_has_convicted_the
         await asyncio.wait_for(start, 300)
 
 
-@cluster_of(2)
-async def test_previous_values_omit_those_that_have_expired(cluster: Members) -> None:
-    _, b = cluster.nodes
-    await b.publish({"lease": "held"}, ttl_seconds=5)
-    await b.publish({"note": "kept"}, ttl_seconds=3600)
-    await asyncio.sleep(2)
-    await cluster.crash(b)
-    await asyncio.sleep(10)
-    b = await cluster.restart(b)
-    assert (b.previous_values.get("lease"), b.previous_values.get("note")) == (None, "kept")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("absence", ["cut off", "restarts twice"])
 @cluster_of(4)

@@ -15,9 +15,8 @@ from unittest.mock import patch
 
 from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode, limits
 from antientropy.cluster.reporter import INITIAL_VALUES
-from antientropy.core.placement import PARTITION_RANGES
 from antientropy.core import placement
-from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS, Candidate, assign_owners, partition_of
 from antientropy.errors import AntiEntropyError
 from gossiper import GossipError
 from tests.simulation.machine import Machine
