@@ -36,7 +36,6 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX
-from antientropy.repair.bulk_copy import CopyProgress
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.coordinator import RepairCoordinator, RepairedCallback
 from antientropy.repair.history import RepairHistory, fetch_peer_histories, summarize_ranges
@@ -44,6 +43,7 @@ from antientropy.repair.maintenance import Maintenance
 from antientropy.repair.membership import Membership, SelectedRange, is_covered, select_ranges
 from antientropy.repair.metrics import RepairMetrics
 from antientropy.repair.models import RangeSummary, RepairInfo, RepairOptions, RepairUpdate, ReplicaDescription
+from antientropy.repair.participant.bulk_copy import CopyProgress
 from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.rpc.throttle import Throttle
 from antientropy.repair.rpc.transport import GrpcPeerTransport, PeerTransport, register

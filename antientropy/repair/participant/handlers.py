@@ -10,7 +10,7 @@ Locate       get sketch symbols, tree hashes or row digests         :class:`RowH
 Measure      count rows for a preview                               :class:`RowHandlers`
 Fetch, Push  stream rows from or to this node                       :class:`RowHandlers`
 Send         stream rows to a third replica                         :class:`RowHandlers`
-Copy         stream whole partitions from this node                 :mod:`antientropy.repair.bulk_copy`
+Copy         stream whole partitions from this node                 :mod:`antientropy.repair.participant.bulk_copy`
 ===========  =====================================================  =========================================
 
 Store operations run in worker threads. Any request may be duplicated or delayed. A message is validated in full before
@@ -40,11 +40,11 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, PeerMessageError, StoreClosedError, StoreError, StoreFullError
 from antientropy.limits import TOKENS_PER_REQUEST_MAX
-from antientropy.repair.bulk_copy import CopyProgress, CopyReceiver, CopySource
 from antientropy.repair.history import RepairedRange, build_history_response
 from antientropy.repair.membership import Membership
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant import batches
+from antientropy.repair.participant.bulk_copy import CopyProgress, CopyReceiver, CopySource
 from antientropy.repair.participant.sessions import (
     Lease,
     LeaseTable,
