@@ -47,6 +47,8 @@ class SimulatedNetwork(MemoryNetwork):
         self.links = Links()
         self.slow_seconds: dict[str, float] = {}
         """The extra latency of all messages to and from each endpoint."""
+        self.method_seconds_max: dict[str, float] = {}
+        """The maximum extra latency of the messages of some methods."""
         self.reliable_endpoints: frozenset[str] = frozenset()
         """The endpoints among which links are reliable, regardless of ``links``."""
         self.rejects_cut_links = False
@@ -117,6 +119,8 @@ class SimulatedNetwork(MemoryNetwork):
     def _draw_fault(self, crossing: Crossing) -> Fault:
         rng, links = self._rng, self.links
         seconds = rng.uniform(*links.latency_seconds)
+        if crossing.method in self.method_seconds_max:
+            seconds += rng.uniform(0.0, self.method_seconds_max[crossing.method])
         if (process := self.processes.get(crossing.origin)) is not None:
             seconds += process.use_cpu(MESSAGE_CPU_SECONDS)
         if crossing.origin in self.reliable_endpoints and crossing.destination in self.reliable_endpoints:

@@ -6,7 +6,7 @@ version_regressed
     A write gets a higher version than every write that was acknowledged before it started.
 not_durable
     An acknowledged write, or a newer one, is on a majority of the replication factor, also after a handoff. Only a lost
-    disk may reduce that number.
+    disk may reduce that number. The complete replicas that lack it are fewer than half of the factor.
 incomplete_replica
     A partition that is COMPLETE, is read locally, or belongs to a ready node has every write that was acknowledged
     before the disk started to hold it.
@@ -142,6 +142,14 @@ class Oracle:
         names = [disk.name for disk in self._disks if disk.received.get(key, 0) >= version]
         if len(names) <= min(factor, *self.factors) // 2:
             self._fail("not_durable", f"{key!r} version {version} was acknowledged, but only {names} stored it")
+        self._check_overlap(key)
+
+    def _check_overlap(self, key: bytes) -> None:
+        version = self.acknowledged[key]
+        complete = [disk for disk in self._list_holders(key) if disk.get_state(key) == PartitionState.COMPLETE]
+        names = [disk.name for disk in complete if not (disk.is_backup or self.has_write(disk, key, version))]
+        if len(names) > (max(self.factors) - 1) // 2:
+            self._fail("not_durable", f"{names} are complete, but lack {key!r} version {version}")
 
     def check_complete(self, disk: Disk, key: bytes, claim: str) -> None:
         """Check that ``disk`` has what was promised for ``key``. The ``claim`` is the reason why it must."""
@@ -206,6 +214,9 @@ class Oracle:
                 self.lose(other)
         if previous_member is not None and previous_member.partitions != member.partitions:
             self._record_transitions(disk, member, previous_states)
+        for key in self.acknowledged:
+            if disk.get_state(key) == PartitionState.COMPLETE:
+                self.check_complete(disk, key, "is complete")
         self._update_factors()
         if self._loss_count and self.is_fully_replicated():
             self._loss_count = 0
@@ -220,5 +231,5 @@ class Oracle:
             if disk.get_state(key) in HOLDING_STATES and previous_state not in HOLDING_STATES:
                 disk.promised[key] = self.acknowledged[key]
             if disk.get_state(key) == PartitionState.COMPLETE != previous_state:
-                self.check_complete(disk, key, "is complete")
+                self._check_overlap(key)
                 self._check_not_resurrected(disk, key)

@@ -60,12 +60,14 @@ class StoreWorld(World):
         self._transition_waiters: list[asyncio.Future[Disk]] = []
         self._block_size = 1 if rng.random() < _EXACT_PLACEMENT_FRACTION else _BLOCK_SIZE
         self._quiet_keys = () if rng.random() < _PUSH_FRACTION else tuple(INITIAL_VALUES)
+        # Slow exchanges keep views different and partitions filling for long enough that requests meet them.
+        self.network.method_seconds_max["ExchangeRoster"] = rng.choice([0.0, 0.3, 0.6])
         self._rack_count = rng.choice([1, 1, 2, 3])
         self._forget_seconds = rng.choice([15.0, 86_400.0])
 
     @contextmanager
     def patch_library(self) -> Iterator[None]:
-        """Shorten the library's delays, place blocks, build indexes without threads, and check logs."""
+        """Adapt the library's delays, place blocks, build indexes without threads, and check logs."""
 
         @cache
         def assign_blocks(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
@@ -84,6 +86,8 @@ class StoreWorld(World):
             patch.multiple(limits, LEASE_SECONDS=9.0, LEASE_RENEWAL_SECONDS=3.0, LEASE_WAIT_SECONDS=10.0),
             # A stream that has lost a message stalls for this long, because the simulated network does not retransmit.
             patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0),
+            # Otherwise the first scheduled repair would hide a replica that does not catch up.
+            patch("antientropy.core.schedule.INITIAL_DELAY_SECONDS", 3_600.0),
             patch.object(logging.Logger, "error", check_log),
             patch("antientropy.core.roster.assign_owners", assign_blocks),
             patch("antientropy.repair.service.Replica", SynchronousReplica),
