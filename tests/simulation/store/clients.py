@@ -41,7 +41,12 @@ class Clients:
         async with asyncio.TaskGroup() as group:
             while self._loop.time() < deadline:
                 group.create_task(self.send_series(Random(rng.random())), name="client")
-                await world.wait_for_transition(rng.expovariate(world.swarm.operations_per_second))
+                wait_seconds = rng.expovariate(world.swarm.operations_per_second)
+                await world.wait_for_transition(min(wait_seconds, deadline - self._loop.time() + 0.001))
+            # No later request repairs these writes, so a replica that misses one must catch up by itself.
+            machines = [machine for machine in world.hosts if machine.running and not machine.paused]
+            for machine, key in zip(machines, world.keys[: len(world.keys) // 2], strict=False):
+                group.create_task(self._write(machine, {key: next(self._values)}), name="client")
 
     async def send_series(self, rng: Random) -> None:
         """Send a few requests that involve the same key, one after the other."""
@@ -74,7 +79,8 @@ class Clients:
         operations = {key: Operation(True, value, self._loop.elapsed_seconds) for key, value in values.items()}
         for key, operation in operations.items():
             self._histories[key].append(operation)
-        assert machine.running is not None
+        if machine.running is None:
+            return
         if (versions := await self._send(machine, "write", values, write(machine.running))) is not None:
             for key, operation in operations.items():
                 operation.finished_at = self._loop.elapsed_seconds

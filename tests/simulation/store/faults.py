@@ -178,6 +178,7 @@ async def ambush(world: StoreWorld, other: StoreMachine, rng: Random, seconds: f
     """Wait for partitions to change their state, and immediately inject another fault."""
     while (disk := await world.wait_for_transition(1.0)) is None or rng.random() < 0.5:
         await world.hold_fault(1e-6)
+    await world.hold_fault(1e-6)  # The fault phase may have ended during the wait.
     victim = rng.choice([*(machine for machine in world.hosts * 2 if machine.disk is disk), other])
     names = [name for name in _AMBUSHES if world.swarm.rates[name]] or _AMBUSHES
     name = rng.choice(names)

@@ -35,7 +35,7 @@ async def run_store_phases(world: StoreWorld) -> None:
     await _wait_until("not_created", partial(_find_uncreated, world))
     warm_up_seconds = rng.uniform(0.0, 3.0)
     async with asyncio.TaskGroup() as group:
-        group.create_task(clients.run(warm_up_seconds + world.options.seconds), name="clients")
+        group.create_task(clients.run(warm_up_seconds + world.options.seconds - 0.2), name="clients")
         group.create_task(_run_repairs(world, warm_up_seconds + world.options.seconds), name="repairs")
         await asyncio.sleep(warm_up_seconds)
         group.create_task(inject_faults(world, world.options.seconds, STORE_FAULTS), name="faults")
