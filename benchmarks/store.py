@@ -179,6 +179,8 @@ def main() -> None:
     parser.add_argument("--clients", type=int, default=32, help="number of concurrent clients (default: %(default)s)")
     parser.add_argument("--keys", type=int, default=10_000, help="number of distinct keys (default: %(default)s)")
     options = parser.parse_args()
+    if options.keys < BATCH_ROWS:
+        parser.error(f"--keys must be at least {BATCH_ROWS}, which is the size of a batch; got {options.keys}")
     program = os.environ.get("ETCD") or shutil.which("etcd")
     with tempfile.TemporaryDirectory(prefix="benchmark-") as directory, ExitStack() as stack:
         clusters = [stack.enter_context(store_cluster(Path(directory)))]

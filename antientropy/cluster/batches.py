@@ -19,10 +19,11 @@ from typing import Final, Generic, TypeVar
 from antientropy.errors import Reason, RequestError
 from antientropy.limits import QUEUED_BYTES_MAX, REQUEST_BYTES_MAX
 
-#: How long a batch waits for more requests, as a fraction of the previous batch's duration.
-_LINGER_FRACTION: Final = 0.5
+#: How long a batch waits for more requests, as a fraction of the previous batch's duration. With half of it, many of
+#: the clients of a busy node miss the batch, and each request costs more.
+_LINGER_FRACTION: Final = 1.0
 #: The maximum time that a batch waits for more requests.
-_LINGER_SECONDS_MAX: Final = 0.01
+_LINGER_SECONDS_MAX: Final = 0.02
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
