@@ -289,10 +289,6 @@ class RowStore(ABC):
                 self._commit_count = int(self.read_metadata(_COMMIT_COUNT_KEY) or b"0")
         return self._commit_count
 
-    def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
-        """Store the value that :attr:`commit_count` has after `transaction`."""
-        transaction.put_metadata(_COMMIT_COUNT_KEY, b"%d" % commit_count)
-
     # --- reading ---
 
     def get(self, key: bytes) -> Row | None:
@@ -473,9 +469,11 @@ class RowStore(ABC):
             The number of rows that were stored, and the rejected rows.
         """
         rejected: list[Row] = []
-        watermarks, next_commit_count = self._watermarks, self.commit_count + 1
+        watermarks = self._watermarks
 
-        def admit(candidates: Iterable[Row], is_too_old: Callable[[int, int], bool]) -> Iterator[Row]:
+        def admit(
+            transaction: StoreTransaction, candidates: Iterable[Row], is_too_old: Callable[[int, int], bool]
+        ) -> Iterator[Row]:
             for row in candidates:
                 token = hashing.token_of(row.key)
                 if watermarks.is_closed(token):
@@ -485,13 +483,16 @@ class RowStore(ABC):
                 elif _is_newer(row.version, row.digest, transaction.get_header(token, row.key)):
                     rejected.append(row)
 
-        with self._begin_write() as transaction:
-            admitted = chain(admit(rows, watermarks.is_fenced), admit(write_backs, watermarks.is_expired), repair_rows)
-            changes = put(transaction, admitted)
-            if changes:
-                self._save_commit_count(transaction, next_commit_count)
+        def put_admitted(transaction: StoreTransaction) -> Changes:
+            admitted = chain(
+                admit(transaction, rows, watermarks.is_fenced),
+                admit(transaction, write_backs, watermarks.is_expired),
+                repair_rows,
+            )
+            return put(transaction, admitted)
+
+        changes = self._change_rows(put_admitted)
         self._rows_rejected += len(rejected)
-        self._report_commit(changes, next_commit_count)
         return int(np.count_nonzero(changes.signs > 0)), rejected
 
     def set_commit_hook(self, hook: Callable[[], None]) -> None:
@@ -504,25 +505,33 @@ class RowStore(ABC):
 
     def _remove_rows(self, select: Callable[[StoreTransaction], Iterable[RowHeader]]) -> list[RowHeader]:
         """Remove the rows that `select` yields in one transaction, report the changes, and return the headers."""
+        headers: list[RowHeader] = []
+
+        def remove(transaction: StoreTransaction) -> Changes:
+            headers.extend(select(transaction))
+            for header in headers:
+                transaction.delete(header)
+            return _list_changes([], headers)
+
         with self._fair_lock.hold():
-            next_commit_count = self.commit_count + 1
-            with self._begin_write() as transaction:
-                headers = list(select(transaction))
-                for header in headers:
-                    transaction.delete(header)
-                if headers:
-                    self._save_commit_count(transaction, next_commit_count)
-            self._report_commit(_list_changes([], headers), next_commit_count)
+            self._change_rows(remove)
         return headers
 
-    def _report_commit(self, changes: Changes, next_commit_count: int) -> None:
-        """Call the listener and the commit hook after a transaction. The caller holds the lock."""
+    def _change_rows(self, change: Callable[[StoreTransaction], Changes]) -> Changes:
+        """Run `change` in one transaction, and then call the listener and the commit hook. Hold the lock."""
+        next_commit_count = self.commit_count + 1
+        with self._begin_write() as transaction:
+            changes = change(transaction)
+            # Only changes of rows count. Otherwise a backup could catch up with the original by writing metadata.
+            if changes:
+                transaction.put_metadata(_COMMIT_COUNT_KEY, b"%d" % next_commit_count)
         if changes:
             self._commit_count = next_commit_count
             if self._listener is not None:
                 self._listener(changes)
         if self._commit_hook is not None:
             self._commit_hook()
+        return changes
 
     def purge(self, purge_watermarks: NDArray[np.uint64], rows_max: int) -> int:
         """Raise the purge watermarks, and remove expired tombstones in short transactions, oldest first.

@@ -307,22 +307,22 @@ class LmdbRowStore(RowStore):
             for row in batch.to_rows():
                 check_row(row, self.value_bytes_max)
         with self._fair_lock.hold():
-            with self._begin_write() as transaction:
-                changes = transaction.put_batch(batch)
-            self._report_commit(changes, self.commit_count)
+            self._change_rows(lambda transaction: cast("LmdbTransaction", transaction).put_batch(batch))
 
     def _put_all(self, transaction: StoreTransaction, rows: Iterable[Row]) -> Changes:
         return cast("LmdbTransaction", transaction).put_batch(RowBatch.from_winners(rows))
 
     def _drop_slice(self, token_range: TokenRange) -> tuple[int, int | None]:
-        with self._fair_lock.hold():
-            with self._begin_write() as transaction:
-                changes, has_more = transaction.delete_first(token_range)
-            self._report_commit(changes, self.commit_count)
-        return len(changes), int(changes.tokens[-1]) if has_more else None
+        has_more = False
 
-    def _save_commit_count(self, transaction: StoreTransaction, commit_count: int) -> None:
-        """Do nothing, because LMDB numbers its transactions itself."""
+        def delete_first(transaction: StoreTransaction) -> Changes:
+            nonlocal has_more
+            changes, has_more = cast("LmdbTransaction", transaction).delete_first(token_range)
+            return changes
+
+        with self._fair_lock.hold():
+            changes = self._change_rows(delete_first)
+        return len(changes), int(changes.tokens[-1]) if has_more else None
 
     def read_metadata(self, name: str) -> bytes | None:
         """Read a metadata entry.
@@ -403,12 +403,6 @@ class LmdbRowStore(RowStore):
     def tombstone_count(self) -> int:
         """The number of tombstones."""
         return self._tombstone_count
-
-    @property
-    def commit_count(self) -> int:
-        """The number of the last committed transaction. A copy of the store keeps the number that it was made at."""
-        with self._keep_open():
-            return int(self._environment.info()["last_txnid"])
 
     @property
     def stored_bytes(self) -> int:

@@ -488,6 +488,8 @@ class StoreContract:
             count_before = store.commit_count
             change()
             assert counts[-1] == store.commit_count > count_before
+        store.write_metadata("note", b"A backup must not catch up by writing metadata.")
+        assert store.commit_count == counts[-1]
         counts.clear()
         assert (store.drop_range(FULL_RANGE), counts) == (0, []), "dropping an empty range must not commit"
 
