@@ -216,8 +216,8 @@ class Handoff:
             return ""
         if lost := partitions.intersection(roster.find_lost_partitions()):
             return (
-                f"{len(lost)} partitions have lost all of their complete replicas; restore a store that has them, "
-                "or accept the loss with nodetool recreate"
+                f"{len(lost)} partitions have lost all of their complete replicas, or only backups are left; start any "
+                "node that is down, or accept the rows that are left with nodetool recreate"
             )
         involved = {*self._find_members(partitions), *(owner for part in partitions for owner in roster.owners[part])}
         live_members = ring.find_live_members()

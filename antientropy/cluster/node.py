@@ -101,7 +101,7 @@ class ShardedNode:
 
     Args:
         gossiper: A gossiper that has not been started. Its ``data_dir`` keeps the node's identity, and the evidence
-            that the store is not a backup. Without one, the node must repair with its peers after every start.
+            that the store is not a backup. Without one, every restart counts as the restore of a backup.
         store: The local rows. It must be empty when the node first starts, and it also keeps the list of members.
         replication_factor: The number of copies of each row in a new cluster, 3 by default. An existing cluster rejects
             a node that is configured with another value than its own.

@@ -138,7 +138,8 @@ class Ring:
             self._executor, self._marker.is_store_behind, member.generation
         ):
             logger.warning("the store may be a backup, so it serves no reads until it has been repaired with its peers")
-            member = member.with_nothing_complete()
+            # Its roster is as old as its rows, so even a repair with all holders that it lists would prove nothing.
+            member = member.without_sources(range(PARTITIONS))
         member = replace(
             member,
             endpoint=info.endpoint,

@@ -21,8 +21,8 @@ These invariants hold:
    and saw the same replicas.
 5. FILLING becomes COMPLETE only through a repair that started in that state, either with a read quorum
    (:mod:`antientropy.core.quorum`), or, if too few members are complete, with all replicas including a *source*. A
-   source is a holder that has been COMPLETE since it enrolled, and has missed no purge. A partition without a source
-   is *lost*, whatever rows its holders have, until an operator accepts the loss.
+   source is a holder that has been COMPLETE since it enrolled, and is not a backup or stale. A partition without a
+   source is *lost*, whatever rows its holders have, until an operator accepts the loss.
 6. DRAINING accepts no writes. It becomes NONE only through a full repair that started in that state, and only if every
    owner participated and reported afterward that it is COMPLETE.
 7. The replication factor belongs to the cluster. After an operator has changed it, each member adopts it once all
@@ -153,10 +153,6 @@ class Member:
         sources = {partition for partition in self.sources if partitions[partition] in HOLDING_STATES}
         sources.update(partition for partition, state in states.items() if state == PartitionState.COMPLETE)
         return replace(self, partitions=bytes(partitions), sources=frozenset(sources))
-
-    def with_nothing_complete(self) -> Member:
-        """Return a copy that fills its partitions again, because it may lack rows. It remains a source of them."""
-        return self.with_states(dict.fromkeys(self.find_partitions(PartitionState.COMPLETE), PartitionState.FILLING))
 
     def without_sources(self, partitions: Collection[int]) -> Member:
         """Return a copy in which ``partitions`` are neither complete nor able to complete another member."""
@@ -325,7 +321,7 @@ def merge_peer_roster(roster: Roster, host_id: str, other: Roster) -> tuple[Rost
     if remembered == local or merged.is_removed(local):
         return merged.with_member(local), False
     local = replace(
-        local.with_nothing_complete(),
+        local.without_sources(range(PARTITIONS)),
         joined=remembered.joined,
         sequence=remembered.sequence + 1,
         # The factor of the backup would otherwise restart a change of the factor that has finished since.
@@ -447,17 +443,15 @@ def can_complete(before: Roster, partition: int, participants: Collection[str], 
     """
     # A member that has restarted may have participated with an empty store or a backup.
     sources = [
-        member
+        member.host_id
         for member in replies
         if member.host_id in participants
         and (earlier := before.members.get(member.host_id)) is not None
         and (earlier.joined, earlier.generation) == (member.joined, member.generation)
         and partition in earlier.sources & member.sources
     ]
-    # A source that is filling again has found out that it lacks rows.
-    intact = [member.host_id for member in sources if member.partitions[partition] != PartitionState.FILLING]
     is_full = _is_full(before, partition, participants)
-    return before.views[partition].is_read_quorum(intact) or (is_full and bool(sources))
+    return before.views[partition].is_read_quorum(sources) or (is_full and bool(sources))
 
 
 def can_adopt_factor(roster: Roster, host_id: str, repaired: Collection[int]) -> bool:

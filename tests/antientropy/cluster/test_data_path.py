@@ -374,6 +374,29 @@ async def test_start_that_fails_does_not_hide_a_backup_from_the_next_one(cluster
 
 
 @in_cluster
+async def test_backups_from_before_the_cluster_grew_do_not_vouch_for_each_other(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    backups = {number: back_up(cluster.stores[number]) for number in (1, 2, 3)}
+    await cluster.start(4, 5)
+    await cluster.settle()
+    key = find_key(cluster, 1, 4, 5)
+    await cluster[1].put(key, b"new")
+    await cluster.kill(1, 2, 3, 4, 5)
+    cluster.stores |= backups
+    await cluster.start(1, 2, 3)
+    with pytest.raises(ClusterError, match="recreate"):
+        await cluster[1].wait_ready(timeout_seconds=60)
+    with fails_with("incomplete"):
+        await cluster[1].get(key)
+    await cluster.start(4, 5)
+    await asyncio.sleep(30)
+    assert await cluster[1].recreate_lost_partitions() > 0
+    await cluster.settle()
+    assert await cluster[1].get(key) == b"new"
+    assert [await cluster[1].get(other) for other in KEYS if other != key] == [b"value"] * len(set(KEYS) - {key})
+
+
+@in_cluster
 async def test_node_that_crashed_is_not_taken_for_a_backup(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.kill(1, 2, 3)

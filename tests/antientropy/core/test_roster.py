@@ -153,7 +153,7 @@ def test_completion_needs_a_read_quorum_that_stayed_complete() -> None:
     assert can_complete(before, 0, participants, [me, a, b])
     assert not can_complete(before, 0, {"me", "a"}, [me, a, b])
     assert not can_complete(before, 0, participants, [me, a, replace(b, generation=11)])
-    assert not can_complete(before, 0, participants, [me, a, b.with_nothing_complete()])
+    assert not can_complete(before, 0, participants, [me, a, b.without_sources([0])])
 
 
 def test_placement_follows_racks_and_placement_keys() -> None:
@@ -276,7 +276,7 @@ def test_peer_cannot_change_the_local_entry() -> None:
 def test_restored_store_is_incomplete_and_supersedes_what_the_cluster_remembers(remembered: Member) -> None:
     me = member("me", COMPLETE, sequence=5).with_states({1: DRAINING})
     merged, may_lack_rows = merge_peer_roster(roster(me), "me", roster(remembered))
-    expected = replace(me.with_states({0: FILLING}), joined=remembered.joined, sequence=remembered.sequence + 1)
+    expected = replace(me.without_sources([0]), joined=remembered.joined, sequence=remembered.sequence + 1)
     assert (merged, may_lack_rows) == (roster(expected), True)
     assert roster(remembered).merge(merged) == merged
 
