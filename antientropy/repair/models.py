@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
-from antientropy.errors import StaleReplicaError
 
 if TYPE_CHECKING:  # Importing this at run time would make programs that only print reports load numpy.
     from antientropy.core.merkle import Root
@@ -141,13 +140,14 @@ class RepairFault:
     Attributes:
         reason: A human-readable description.
         token_ranges: The affected ranges. It is empty if ``reason`` names a replica that was skipped altogether.
-        stale_error: The error that names both replicas, if one was rejected as stale. It is set only in the process
-            that coordinates the repair.
+        stale_endpoint: The replica that was rejected as stale, or an empty string if that is not the reason.
+        purged_endpoint: The replica whose purge the stale one has missed, or an empty string.
     """
 
     reason: str
     token_ranges: tuple[TokenRange, ...] = ()
-    stale_error: StaleReplicaError | None = field(default=None, compare=False)
+    stale_endpoint: str = ""
+    purged_endpoint: str = ""
 
 
 @dataclass(frozen=True, slots=True)

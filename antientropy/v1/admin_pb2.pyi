@@ -423,7 +423,12 @@ class RepairFault(_message.Message):
 
     REASON_FIELD_NUMBER: _builtins.int
     TOKEN_RANGES_FIELD_NUMBER: _builtins.int
+    STALE_ENDPOINT_FIELD_NUMBER: _builtins.int
+    PURGED_ENDPOINT_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
+    stale_endpoint: _builtins.str
+    """If a replica was rejected as stale, its endpoint and that of the replica whose purge it has missed."""
+    purged_endpoint: _builtins.str
     @_builtins.property
     def token_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenRange]:
         """The affected ranges. It is empty if the reason names a replica that was skipped altogether."""
@@ -433,10 +438,12 @@ class RepairFault(_message.Message):
         *,
         reason: _builtins.str = ...,
         token_ranges: _abc.Iterable[Global___TokenRange] | None = ...,
+        stale_endpoint: _builtins.str = ...,
+        purged_endpoint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "token_ranges", b"token_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["purged_endpoint", b"purged_endpoint", "reason", b"reason", "stale_endpoint", b"stale_endpoint", "token_ranges", b"token_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

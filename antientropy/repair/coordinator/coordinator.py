@@ -333,10 +333,11 @@ class RepairCoordinator:
         """Return the last update with all faults and omissions, which its message only abbreviates."""
         options, repaired_ranges = self.context.options, [selection.token_range for selection in self.context.ranges]
         faults = [RepairFault(f"{endpoint} {reason}") for endpoint, reason in self._failed_peers.items()]
-        faults += [
-            RepairFault(reason, tuple(sorted(ranges)), self._stale_errors.get(reason))
-            for reason, ranges in self._faults.items()
-        ]
+        for reason, ranges in self._faults.items():
+            fault = RepairFault(reason, tuple(sorted(ranges)))
+            if (error := self._stale_errors.get(reason)) is not None:
+                fault = replace(fault, stale_endpoint=error.stale_endpoint, purged_endpoint=error.purged_endpoint)
+            faults.append(fault)
         # With primary_only, the caller has asked for this node's part of the ranges only.
         requested_ranges = () if options.primary_only else options.token_ranges
         unheld_ranges = tuple(part for requested in requested_ranges for part in subtract(requested, repaired_ranges))

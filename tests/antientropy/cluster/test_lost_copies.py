@@ -453,7 +453,7 @@ async def test_backup_from_before_a_repair_is_recognized(nodes: Machines) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("is_third_lost", [False, True])
 @on_machines
-async def test_cluster_that_is_restored_as_a_whole_waits_for_every_member(nodes: Machines, is_third_lost: bool) -> None:
+async def test_cluster_that_is_restored_as_a_whole_waits_for_an_operator(nodes: Machines, is_third_lost: bool) -> None:
     await nodes.found()
     await put_on(nodes, 1, 3)
     await nodes.stop(1, 2, 3)
@@ -466,6 +466,9 @@ async def test_cluster_that_is_restored_as_a_whole_waits_for_every_member(nodes:
         await nodes[1].remove(nodes.machine(3).host_id, force=True)
     else:
         await nodes.start(3)
+    await asyncio.sleep(30)
+    assert await is_incomplete(nodes, 1)
+    await nodes[1].recreate_lost_partitions()
     await assert_recovers(nodes, *nodes.running)
 
 

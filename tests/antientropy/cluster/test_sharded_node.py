@@ -92,9 +92,10 @@ async def test_dead_member_keeps_its_partitions_until_it_is_removed(cluster: Sha
     await cluster.write(KEYS, deleted=True)
     await cluster.wait_until(lambda: cluster[1].gossiper.member(cluster.endpoint(4)) is None)
     await cluster.kill(1, 2, 3)
-    await cluster.start(1, 2, 3)
+    await cluster.start(1, 2, 3, forget_seconds=20)
     for _ in range(2):
         await cluster.repair_all()
+    await cluster.wait_until(lambda: all(len(node.gossiper.members()) == 3 for node in cluster.nodes.values()))
     assert cluster[1].roster.owners == owners
     shared_keys = [key for key in KEYS if cluster.endpoint(4) in cluster[1].replicas(key)]
     assert sum(cluster.stores[number].tombstone_count for number in (1, 2, 3)) == 2 * len(shared_keys) > 0

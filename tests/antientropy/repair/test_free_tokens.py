@@ -319,7 +319,7 @@ async def test_stale_range_of_a_peer_does_not_stop_its_other_ranges() -> None:
         await ring.start("n1:1")
         last = await ring.repair("n0:1")
         assert last.state is RepairState.PARTIAL
-        assert {fault.stale_error and fault.stale_error.stale_endpoint for fault in last.faults} == {"n1:1"}
+        assert {fault.stale_endpoint for fault in last.faults} == {"n1:1"}
         assert ring.stores["n0:1"].get(old_row.key) is None
         replicas = find_range(ring.parts, old_row.token).replicas
         others = [row for row in shared if find_range(ring.parts, row.token).replicas != replicas]

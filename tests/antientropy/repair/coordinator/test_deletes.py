@@ -112,7 +112,7 @@ class Scenario:
         try:
             updates = await run_repair(self.cluster[coordinator], options)
             state, output = updates[-1].state, join_messages(updates)
-            errors = [fault.stale_error for fault in updates[-1].faults if fault.stale_error]
+            errors = [fault for fault in updates[-1].faults if fault.stale_endpoint]
             self.stale_pairs = {(error.stale_endpoint, error.purged_endpoint) for error in errors}
         except RepairError as error:
             state, output = RepairState.FAILED, str(error)
