@@ -218,7 +218,7 @@ class Commands:
         """Start to change the replication factor of the cluster."""
         self.check_running()
         ring = self._ring
-        # An operator can always go back, because a member that fails during a change keeps it from finishing.
+        # Going back needs no reply from a member that is down, unless some have already adopted the new factor.
         if ring.roster.is_changing_factor and factor in ring.roster.factors:
             await self._exchange.exchange_with(ring.roster.members)
         else:

@@ -579,7 +579,7 @@ class ShardedNode:
 
         The change is over when ``roster.is_changing_factor`` is False. A node that is configured with the previous
         factor keeps running, but is rejected at its next start. Setting the previous factor reverts an unfinished
-        change, even while a member is down.
+        change. That is accepted while a member is down, but waits for it if any member has adopted the new factor.
 
         Args:
             factor: The new replication factor, which must not exceed the number of nodes.
