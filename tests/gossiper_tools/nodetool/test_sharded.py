@@ -254,12 +254,13 @@ async def test_blocked_change_of_the_factor_is_shown_and_can_be_followed_again(c
     await cluster.stop(dead)
     result = await cluster.run(node, "setreplicationfactor", "2", "--handoff-timeout", "0.1")
     assert (result.status, "continues" in result.err, dead.gossiper.endpoint in result.out) == (1, True, True)
-    (await cluster.run(node, "setreplicationfactor", "1")).assert_error(1, dead.gossiper.endpoint)
+    (await cluster.run(node, "setreplicationfactor", "3")).assert_error(1, dead.gossiper.endpoint)
     for command in ("status", "ring", "netstats"):
         assert "changing" in (await cluster.run(node, command)).out
     ring = await cluster.query(node, "ring")
     assert (ring["replication_factor"], ring["changing_replication_factor"]) == (2, True)
     assert [member["replication_factor"] for member in ring["members"]] == [1, 1]
+    assert (await cluster.run(node, "setreplicationfactor", "1")).status == 0, "no member had adopted the change"
 
 
 @pytest.mark.slow
