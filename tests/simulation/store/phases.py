@@ -9,6 +9,7 @@ from random import Random
 from typing import Final
 
 from antientropy import ShardedNode
+from peerkit.tasks import run_to_completion
 from tests.simulation.faults import inject_faults
 from tests.simulation.network import Links
 from tests.simulation.store.clients import Clients
@@ -113,11 +114,11 @@ async def _tend_cluster(world: StoreWorld) -> None:
     while True:
         for machine in world.hosts:
             if machine.disk.is_lost and loop.time() >= grace_ends_at:
-                await world.retire(machine)
+                await run_to_completion(world.retire(machine))  # The end of the phase must not interrupt a stop.
             elif machine.disk.is_backup and machine.running and "stale" in machine.running.status().blocker:
                 world.counts["stale backups"] += 1
                 with world.disturb():
-                    await machine.stop()
+                    await run_to_completion(machine.stop())
                 machine.replace_disk()
         staying = [machine for machine in world.members if not (machine.disk.member and machine.disk.member.is_leaving)]
         for _ in range(max(world.oracle.factors) - len(staying)):
