@@ -130,7 +130,7 @@ class Ring:
                 host_id=info.host_id,
                 endpoint=info.endpoint,
                 placement_key=predecessors[-1].host_id if predecessors else "",
-                replication_factor=roster.replication_factor,
+                replication_factor=min(roster.factors),
                 joined=info.generation,
                 generation=info.generation,
             )

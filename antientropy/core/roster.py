@@ -306,7 +306,8 @@ def prepare_merge(roster: Roster, host_id: str, other: Roster, *, is_configured:
         return None
     # The other nodes that this one has met are left out, because they decide for themselves.
     local = roster.members[host_id].with_states(dict.fromkeys(range(PARTITIONS), PartitionState.NONE))
-    local = replace(local, replication_factor=other.replication_factor, sequence=local.sequence + 1)
+    # During a change it starts with the lower factor. Reads take the higher one as proof that its copies exist.
+    local = replace(local, replication_factor=min(other.factors), sequence=local.sequence + 1)
     return Roster(members={host_id: local}, replication_factor=other.replication_factor)
 
 

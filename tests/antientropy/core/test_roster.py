@@ -281,6 +281,14 @@ def test_restored_store_is_incomplete_and_supersedes_what_the_cluster_remembers(
     assert roster(remembered).merge(merged) == merged
 
 
+def test_newcomer_does_not_claim_a_factor_that_is_still_being_raised() -> None:
+    raising = roster(member("a", COMPLETE, replication_factor=1))
+    prepared = prepare_merge(roster(member("me"), created_at=0), "me", raising, is_configured=False)
+    assert prepared is not None
+    reverted = replace(prepared.merge(raising), replication_factor=1)
+    assert reverted.views[0].is_read_quorum(["a"])
+
+
 def test_restored_store_keeps_the_factor_that_its_member_had_adopted() -> None:
     backup, remembered = member("me", replication_factor=5), member("me", sequence=1)
     assert not merge_peer_roster(roster(backup), "me", roster(remembered))[0].is_changing_factor

@@ -205,6 +205,9 @@ class Oracle:
         previous_member, previous_states = disk.member, {key: disk.get_state(key) for key in self.acknowledged}
         disk.roster = roster
         member = roster.members[disk.host_id]
+        # A removed node that holds nothing may join again.
+        if previous_member and member.joined > previous_member.joined and not any(previous_member.partitions):
+            disk.is_lost = False
         if roster.created_at:
             disk.awaited_keys = [key for key in disk.awaited_keys if disk.host_id in roster.owners[partition_of(key)]]
         for other in self._disks:
@@ -225,7 +228,7 @@ class Oracle:
         states = "".join(PartitionState(disk.get_state(key)).name[0] for key in previous_states)
         self._log(f"{disk.name} has the states {states}")
         self.on_transition(disk)
-        if PartitionState.COMPLETE in member.partitions and PartitionState.FILLING not in member.partitions:
+        if member.sources and member.sources.issuperset(member.find_partitions(*HOLDING_STATES)):
             disk.is_backup = False
         for key, previous_state in previous_states.items():
             if disk.get_state(key) in HOLDING_STATES and previous_state not in HOLDING_STATES:
