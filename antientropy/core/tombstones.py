@@ -271,12 +271,12 @@ class Watermarks:
         return replace(self, fence=merge_versions(self.fence, versions_in_buckets(version, buckets)))
 
     def with_empty(self, buckets: Buckets) -> Watermarks:
-        """Return a copy in which the empty `buckets` start anew: unconfirmed, and repaired up to their fence."""
+        """Return a copy in which the empty `buckets` are reset: unconfirmed, and repaired up to their fence."""
         repaired = np.where(buckets, self.fence, self.repaired)
         return replace(self, repaired=repaired, is_confirmed=self.is_confirmed & ~buckets)
 
     def with_inherited(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> Watermarks:
-        """Return a copy in which the empty `buckets` start anew, with the highest fences and purges of `sponsors`."""
+        """Return a copy in which the empty `buckets` are reset to the highest fences and purges of `sponsors`."""
         renewed = self.with_fence(merge_versions(*(other.fence for other in sponsors)), buckets).with_empty(buckets)
         return renewed.with_purge(merge_versions(*(other.purge_watermarks for other in sponsors)), buckets)
 

@@ -61,7 +61,7 @@ class WatermarkStore:
             self.is_initialized = True
 
     def renew(self, as_of: int, buckets: Buckets) -> None:
-        """Raise the fence of ``buckets``, which no session may be using, and start the empty ones anew.
+        """Raise the fence of ``buckets``, which no session may be using, and reset the empty ones.
 
         Other replicas purge while this one does not hold a bucket. It would otherwise be stale when it takes it over.
         """
@@ -81,7 +81,7 @@ class WatermarkStore:
             self._save(fenced, fenced.with_empty(is_empty))
 
     def inherit(self, sponsors: Sequence[Watermarks], buckets: Buckets) -> None:
-        """Start the empty, closed ``buckets`` anew, with the fences and purges of the replicas that hold them."""
+        """Reset the empty, closed ``buckets`` to the fences and purges of the replicas that hold them."""
         with self._lock:
             # Nothing that is known about an earlier tenure applies to the rows that will arrive now.
             self._ledger.withdraw(buckets)

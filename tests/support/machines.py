@@ -31,7 +31,7 @@ def make_host_id(number: int) -> str:
 
 @dataclass
 class Machine:
-    """What a node keeps when it is started again."""
+    """Holds the state that a node keeps across restarts."""
 
     directory: Path
     endpoint: str

@@ -71,7 +71,7 @@ class Cluster:
         return list(self.nodes)
 
     async def prepare_slow_copy(self) -> None:
-        """Write so many rows, and throttle the nodes so much, that a handoff outlasts the test."""
+        """Write rows and throttle the nodes, so that a handoff outlasts the test."""
         for batch in range(40):
             await self.nodes[0].write({b"%d-%d" % (batch, number): bytes(1_000) for number in range(1_000)})
         for node in self.nodes:
