@@ -56,6 +56,7 @@ def encode_roster(roster: Roster) -> pb.Roster:
         replication_factor=roster.replication_factor,
         factor_sequence=roster.factor_sequence,
         is_used=roster.is_used,
+        recreated_at=roster.recreated_at,
     )
     for _, member in sorted(roster.members.items()):
         packed_states = bytes.fromhex(member.partitions.hex()[1::2])  # Each state takes one hexadecimal digit.
@@ -79,11 +80,16 @@ def decode_roster(message: pb.Roster) -> Roster:
     for host_id in message.removed:
         _check_length("host ID", host_id, 1, _ID_BYTES_MAX)
     _check_factor(message.replication_factor)
-    if message.factor_sequence > _COUNTER_MAX:
-        raise PeerMessageError("invalid roster: the number of changes to its replication factor is out of range")
-    removed = dict(message.removed)
+    if max(message.factor_sequence, message.recreated_at) > _COUNTER_MAX:
+        raise PeerMessageError("invalid roster: its version is out of range")
     roster = Roster(
-        message.created_at, members, removed, message.replication_factor, message.factor_sequence, message.is_used
+        created_at=message.created_at,
+        members=members,
+        removed=dict(message.removed),
+        replication_factor=message.replication_factor,
+        factor_sequence=message.factor_sequence,
+        is_used=message.is_used,
+        recreated_at=message.recreated_at,
     )
     check_size(roster)
     return roster

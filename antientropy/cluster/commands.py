@@ -36,6 +36,7 @@ class Commands:
         gossiper: AsyncGossiper,
         store: RowStore,
         application: Application | None,
+        clock: Callable[[], float],
     ) -> None:
         self._ring = ring
         self._exchange = exchange
@@ -43,6 +44,7 @@ class Commands:
         self._gossiper = gossiper
         self._store = store
         self._application = application
+        self._clock = clock
         self._decommission_lock = asyncio.Lock()
         self.is_started = False
         """True between the start and the stop of the node."""
@@ -206,13 +208,21 @@ class Commands:
         lost = [
             partition for partition in roster.find_lost_partitions() if partitions is None or partition in partitions
         ]
+        if not lost:
+            return 0
+        await self._ring.update(self._renew_identity)
+        await self._exchange_with_all("cannot recreate partitions")
         # A node that has decided to leave would take the recreated partitions, and their first writes, with it.
         async with self._decommission_lock:
             self.check_running()
             await self._handoff.recreate(lost)
-        if lost:
-            logger.warning("an operator recreated %d lost partitions, whose missing rows are now gone", len(lost))
+        logger.warning("an operator recreated %d lost partitions, whose missing rows are now gone", len(lost))
         return len(lost)
+
+    def _renew_identity(self, roster: Roster) -> Roster:
+        # A counter would repeat itself when the same backups are restored a second time.
+        recreated_at = max(roster.recreated_at + 1, int(self._clock() * 1e6))
+        return replace(roster, recreated_at=recreated_at, is_used=True)
 
     async def set_replication_factor(self, factor: int) -> None:
         """Start to change the replication factor of the cluster."""

@@ -198,7 +198,9 @@ class ShardedNode:
         )
         replica = self._replica = LocalReplica(ring, store, commit_executor, service.metrics)
         self._coordinator = Coordinator(ring, exchange, replica, service, request_timeout_seconds)
-        self._commands = Commands(ring, exchange, handoff, gossiper=gossiper, store=store, application=application)
+        self._commands = Commands(
+            ring, exchange, handoff, gossiper=gossiper, store=store, application=application, clock=clock
+        )
         self._reporter = Reporter(ring, handoff, replica, gossiper=gossiper, store=store, service=service)
         self._log_limiter = LogLimiter()
         self._exit_stack = AsyncExitStack()
@@ -562,6 +564,9 @@ class ShardedNode:
 
     async def recreate_lost_partitions(self, partitions: Collection[int] | None = None) -> int:
         """Accept the loss of the partitions that have no complete replica, and make them available with what is left.
+
+        A former node that the roster does not list, such as one that joined after the restored backups were taken, is
+        rejected from then on, because its rows could undo later writes.
 
         Args:
             partitions: The partitions whose loss is accepted, or None for all that are lost.

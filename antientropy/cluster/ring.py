@@ -153,6 +153,11 @@ class Ring:
 
     def _describe_rejection(self, cluster: Roster) -> str:
         factor, own_factor = cluster.replication_factor, self._configured_factor
+        if self.roster.is_used and self.roster.created_at == cluster.created_at:
+            return (
+                "the cluster was recreated without this node, whose rows could undo later writes; export them if they "
+                "are needed, and start the node with an empty store and an empty data directory"
+            )
         if self.roster.is_used:
             return (
                 "this node has met an older cluster of the same name, and both have been written to, so neither has "

@@ -32,6 +32,8 @@ These invariants hold:
 8. Clusters that were created separately never merge, because the complete members of one would lack the rows of the
    other. When two meet, a member of the one that has never been written to starts again as a new node. If both have
    been written to, the members of the later one stop.
+9. An operator who accepts a loss starts a new cluster, to which only the members in the roster of that moment belong.
+   Any other store may have rows that were given up, with higher versions than the writes that have followed.
 
 Why a full repair includes every holder
 ---------------------------------------
@@ -177,6 +179,8 @@ class Roster:
     """The number of times that the replication factor has been changed."""
     is_used: bool = False
     """Whether the cluster has been written to. No member stores a row before its roster says so."""
+    recreated_at: int = 0
+    """The time in microseconds since the epoch at which an operator last accepted a loss, or 0."""
 
     def is_removed(self, member: Member) -> bool:
         """Return True if the store that ``member`` describes has been removed from the cluster."""
@@ -189,14 +193,19 @@ class Roster:
         entries = sorted([*self.members.values(), *other.members.values()], key=lambda member: member.version)
         members = {member.host_id: member for member in entries if member.joined > removed.get(member.host_id, -1)}
         ruling = max(
-            self, other, key=lambda roster: (roster.created_at, roster.factor_sequence, roster.replication_factor)
+            self, other, key=lambda roster: (roster.identity, roster.factor_sequence, roster.replication_factor)
         )
         return replace(ruling, members=members, removed=removed, is_used=self.is_used or other.is_used)
 
     @property
-    def seniority(self) -> tuple[bool, bool, int]:
+    def identity(self) -> tuple[int, int]:
+        """The value that distinguishes this roster's cluster from others of the same name."""
+        return self.created_at, self.recreated_at
+
+    @property
+    def seniority(self) -> tuple[bool, bool, int, int]:
         """The precedence of this roster's cluster over another one of the same name."""
-        return bool(self.created_at), self.is_used, -self.created_at
+        return bool(self.created_at), self.is_used, -self.created_at, self.recreated_at
 
     def with_member(self, member: Member) -> Roster:
         """Return a copy with ``member`` as the entry for its host ID."""
@@ -242,7 +251,7 @@ class Roster:
         patterns = list(zip(*columns, strict=True))
         factor = min(self.factors)
         read_factor = max(self.factors) if factor == self.replication_factor else factor
-        cluster = self.created_at, self.is_used
+        cluster = *self.identity, self.is_used
         # Many partitions have the same states on all members, and share one view.
         views = {}
         for pattern in set(patterns):
@@ -299,13 +308,20 @@ def prepare_merge(roster: Roster, host_id: str, other: Roster, *, is_configured:
         is_configured: Whether the member insists on its replication factor.
     """
     is_same_factor = other.replication_factor == roster.replication_factor
-    if 0 < roster.created_at == other.created_at or (is_same_factor and not other.created_at):
+    if (roster.created_at and roster.identity == other.identity) or (is_same_factor and not other.created_at):
         return roster
+    local, listed = roster.members[host_id], other.members.get(host_id)
+    is_recreated = roster.created_at == other.created_at and roster.recreated_at < other.recreated_at
+    if is_recreated and listed is not None and listed.joined == local.joined:
+        if listed.generation == local.generation:
+            return replace(roster, recreated_at=other.recreated_at)
+        # This is not the store that took part. It counts as a backup, and the members that it knows stay outside.
+        return replace(other, members={host_id: replace(local, sequence=0)})
     # A node with the wrong factor must never enter the roster, where it would own partitions even after it has stopped.
     if roster.is_used or other.seniority <= roster.seniority or (is_configured and not is_same_factor):
         return None
     # The other nodes that this one has met are left out, because they decide for themselves.
-    local = roster.members[host_id].with_states(dict.fromkeys(range(PARTITIONS), PartitionState.NONE))
+    local = local.with_states(dict.fromkeys(range(PARTITIONS), PartitionState.NONE))
     # During a change it starts with the lower factor. Reads take the higher one as proof that its copies exist.
     local = replace(local, replication_factor=min(other.factors), sequence=local.sequence + 1)
     return Roster(members={host_id: local}, replication_factor=other.replication_factor)

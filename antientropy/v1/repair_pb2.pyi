@@ -370,6 +370,7 @@ class Roster(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     FACTOR_SEQUENCE_FIELD_NUMBER: _builtins.int
     IS_USED_FIELD_NUMBER: _builtins.int
+    RECREATED_AT_FIELD_NUMBER: _builtins.int
     created_at: _builtins.int
     """The time in microseconds since the epoch at which the cluster was created, or 0 if the sender knows of none."""
     replication_factor: _builtins.int
@@ -377,6 +378,8 @@ class Roster(_message.Message):
     """The number of times that the replication factor has been changed."""
     is_used: _builtins.bool
     """Whether the cluster has been written to."""
+    recreated_at: _builtins.int
+    """The time in microseconds since the epoch at which an operator last accepted a loss, or 0."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Roster.Member]: ...
     @_builtins.property
@@ -392,10 +395,11 @@ class Roster(_message.Message):
         replication_factor: _builtins.int = ...,
         factor_sequence: _builtins.int = ...,
         is_used: _builtins.bool = ...,
+        recreated_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "is_used", b"is_used", "members", b"members", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "factor_sequence", b"factor_sequence", "is_used", b"is_used", "members", b"members", "recreated_at", b"recreated_at", "removed", b"removed", "replication_factor", b"replication_factor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

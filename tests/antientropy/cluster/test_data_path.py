@@ -397,6 +397,30 @@ async def test_backups_from_before_the_cluster_grew_do_not_vouch_for_each_other(
 
 
 @in_cluster
+async def test_node_that_was_left_out_of_a_recreation_cannot_undo_later_writes(cluster: ShardedCluster) -> None:
+    await cluster.grow_and_fill(3)
+    backups = {number: back_up(cluster.stores[number]) for number in (1, 2, 3)}
+    await cluster.start(4, 5)
+    await cluster.settle()
+    key = find_key(cluster, 1, 4, 5)
+    for _ in range(3):
+        await cluster[1].put(key, b"after the backup")
+    await cluster.kill(1, 2, 3, 4, 5)
+    cluster.stores |= backups
+    await cluster.start(1, 2, 3)
+    await asyncio.sleep(30)
+    assert await cluster[1].recreate_lost_partitions() > 0
+    await cluster.settle()
+    await cluster[1].put(key, b"after the recreation")
+    for number in (4, 5):
+        with pytest.raises(ClusterError, match="recreated"):
+            await cluster.start(number)
+    await asyncio.sleep(60)
+    assert len(cluster[1].roster.members) == 3
+    assert [await cluster[number].get(key) for number in (1, 2, 3)] == [b"after the recreation"] * 3
+
+
+@in_cluster
 async def test_node_that_crashed_is_not_taken_for_a_backup(cluster: ShardedCluster) -> None:
     await cluster.grow_and_fill(3)
     await cluster.kill(1, 2, 3)
