@@ -1,5 +1,7 @@
 """Replica repair: compare hash trees, find exactly the rows that differ, and stream only those rows.
 
+For state that all workers share, give a gossiper to a :class:`SharedMap` or an :class:`AsyncSharedMap`.
+
 For a sharded store, give a gossiper and a store to a :class:`ShardedNode`.
 
 Without gossip, create a :class:`RepairService` from your stores and a :class:`Membership`, register it on the gRPC
@@ -18,6 +20,7 @@ TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load tha
 if TYPE_CHECKING:
     from antientropy.cluster.handoff import HandoffStatus
     from antientropy.cluster.node import ShardedNode
+    from antientropy.cluster.shared_map import AsyncSharedMap, MapChange, SharedMap
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import token_of
     from antientropy.core.modes import RepairMode
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
         AntiEntropyError,
         ClusterError,
         ConfigError,
+        MapError,
         RepairError,
         RequestError,
         RowRejectedError,
@@ -48,12 +52,15 @@ if TYPE_CHECKING:
 __all__ = [
     "VALUE_BYTES_MAX",
     "AntiEntropyError",
+    "AsyncSharedMap",
     "Channels",
     "ClusterError",
     "ConfigError",
     "FixedMembership",
     "HandoffStatus",
     "LmdbRowStore",
+    "MapChange",
+    "MapError",
     "Membership",
     "MemoryRowStore",
     "RepairAdmin",
@@ -76,6 +83,7 @@ __all__ = [
     "SchedulerSettings",
     "SelectedRange",
     "ShardedNode",
+    "SharedMap",
     "StoreError",
     "StoreFullError",
     "StoreTransaction",
@@ -90,6 +98,7 @@ __all__ = [
 _NAMES_BY_MODULE = {
     ".cluster.handoff": "HandoffStatus",
     ".cluster.node": "ShardedNode",
+    ".cluster.shared_map": "AsyncSharedMap MapChange SharedMap",
     ".config": "RepairConfig",
     ".core.hashing": "token_of",
     ".core.modes": "RepairMode",

@@ -167,3 +167,17 @@ class SessionLostError(PeerError):
 
 class PeerMessageError(AntiEntropyError):
     """A message from a peer is malformed or exceeds a limit, and was rejected entirely."""
+
+
+class MapError(AntiEntropyError):
+    """A shared map cannot start, or has rejected a write.
+
+    Args:
+        reason: ``limit`` if a limit would be exceeded, ``storage`` if the file cannot be used, or ``incomplete`` if a
+            member that may have the map did not deliver it. It is available as the attribute of the same name.
+        message: A human-readable description.
+    """
+
+    def __init__(self, reason: str, message: str) -> None:
+        self.reason = reason
+        super().__init__(message)

@@ -125,9 +125,9 @@ SYMBOLS_PER_REQUEST_MAX: Final = 40_960
 SYMBOLS_PER_SKETCH_MAX: Final = 16_384
 #: The maximum number of nodes whose child hashes are sent in one request (64 kB). If all differ, the reply takes 1 MiB.
 HASH_NODES_PER_REQUEST_MAX: Final = 1_024
-#: The maximum number of rows listed in one reply (1 MiB with digests). A reply includes one extra row to signal that a
-#: single token has more rows than this.
-ROWS_LISTED_PER_REPLY_MAX: Final = 32_768
+#: The maximum number of rows listed in one reply (under 1 MiB with digests). A reply includes one extra row to signal
+#: that a single token has more rows than this.
+ROWS_LISTED_PER_REPLY_MAX: Final = 32_000
 #: The maximum number of requests in one search, so that a peer cannot prolong it forever. A million rows need dozens.
 LOCATE_REQUESTS_MAX: Final = 4_096
 
@@ -159,3 +159,11 @@ CALL_ATTEMPTS_MAX: Final = 4
 RETRY_DELAY_SECONDS: Final = 0.1
 #: The longest delay between two attempts of a call, which is well within a lease.
 RETRY_DELAY_SECONDS_MAX: Final = 2.0
+#: The maximum size of a key of a shared map in UTF-8, which leaves room for a prefix in the key of its row.
+MAP_KEY_BYTES_MAX: Final = 500
+#: The maximum size of a value of a shared map, as bytes or as compact JSON. Every write is sent to every member.
+MAP_VALUE_BYTES_MAX: Final = 64 * 1024
+#: The number of keys, including deleted ones, at which a shared map accepts no new key. Every member holds all of them.
+MAP_KEYS_MAX: Final = 250_000
+#: The total size of keys and values beyond which no write may enlarge a shared map.
+MAP_BYTES_MAX: Final = 256 * 1024 * 1024

@@ -3,10 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
 
+P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class WorkerPool(ThreadPoolExecutor):
+    """A thread pool that runs work inline during interpreter shutdown, so that a member can still stop cleanly."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+        """Schedule ``function``, or run it in the calling thread if the pool no longer accepts work."""
+        try:
+            return super().submit(function, *args, **options)
+        except RuntimeError:
+            future: Future[T] = Future()
+            try:
+                future.set_result(function(*args, **options))
+            except Exception as error:  # noqa: BLE001 - passed to the caller through the future
+                future.set_exception(error)
+            return future
 
 
 async def shield_quietly(future: asyncio.Future[T]) -> T:

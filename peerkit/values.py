@@ -14,7 +14,7 @@ DEPTH_MAX: Final = 64
 
 
 def encode_value(value: object) -> bytes:
-    """Encode bytes or a JSON value.
+    """Return the encoding of bytes or of a JSON value.
 
     Raises:
         TypeError: The value would not be equal after decoding, such as a tuple or a dictionary with integer keys.

@@ -138,7 +138,13 @@ def remove_version_check(code: str) -> str:
 def render_metrics_page() -> str:
     """Return the Markdown reference of all metrics and their labels, built from the Prometheus help texts."""
     lines = [METRICS_HEADER]
-    for title, texts in {"Gossip": gossiper.TEXTS, "Repair": antientropy.TEXTS, "kvstore": kvstore.TEXTS}.items():
+    sections = {
+        "Gossip": gossiper.TEXTS,
+        "Shared map": antientropy.MAP_TEXTS,
+        "Repair": antientropy.TEXTS,
+        "kvstore": kvstore.TEXTS,
+    }
+    for title, texts in sections.items():
         lines += [f"\n## {title} metrics\n", "| Metric | Labels | Type | Description |", "|---|---|---|---|"]
         for name, text in texts.items():
             metric, _, labels = name.rstrip("}").partition("{")

@@ -67,6 +67,19 @@ _COUNTERS_BY_FIELD: Final = {
     "requests": "antientropy_requests_total",
     "elapsed_seconds": "antientropy_repair_seconds_total",
 }
+MAP_TEXTS: Final = MappingProxyType(
+    {
+        "antientropy_map_entries{map}": "Entries of a shared map.",
+        "antientropy_map_keys{map}": "Keys of a shared map that count toward its limit, including deleted ones.",
+        "antientropy_map_bytes{map}": "Size of the keys and values of a shared map, which counts toward its limit.",
+        "antientropy_map_writes_total{map}": "Entries that this member has set or deleted.",
+        "antientropy_map_push_failures_total{map}": "Pushes of writes that failed. The peer gets them by repair.",
+        "antientropy_map_repairs_total{map,outcome}": "Repairs with a member whose copy differed. outcome is completed "
+        "or failed.",
+        "antientropy_map_repaired_rows_total{map}": "Writes that this member has received by repair or at its start.",
+        "antientropy_map_save_failures_total{map}": "Failed attempts to bring the file up to date with other members.",
+    }
+)
 
 
 class RepairMetrics(Metrics):

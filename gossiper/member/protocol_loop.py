@@ -15,7 +15,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from types import BuiltinFunctionType
@@ -23,6 +23,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from gossiper.errors import LifecycleError
 from peerkit.log_queue import defer_logging, start_log_thread
+from peerkit.tasks import WorkerPool
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -168,22 +169,6 @@ def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, A
         loop.default_exception_handler(context)
 
 
-class _WorkerPool(ThreadPoolExecutor):
-    """A thread pool that runs work inline during interpreter shutdown, so that a member can still stop cleanly."""
-
-    def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
-        """Schedule ``function``, or run it in the calling thread if the pool no longer accepts work."""
-        try:
-            return super().submit(function, *args, **options)
-        except RuntimeError:
-            future: Future[T] = Future()
-            try:
-                future.set_result(function(*args, **options))
-            except Exception as error:  # noqa: BLE001 - passed to the caller through the future
-                future.set_exception(error)
-            return future
-
-
 def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that is running in the current thread, or None."""
     try:
@@ -223,7 +208,7 @@ def _get_protocol_loop() -> asyncio.AbstractEventLoop:
                 )
             loop = asyncio.SelectorEventLoop()
             loop.set_exception_handler(_handle_loop_exception)
-            loop.set_default_executor(_WorkerPool(_WORKER_THREAD_COUNT, "gossiper", initializer=defer_logging))
+            loop.set_default_executor(WorkerPool(_WORKER_THREAD_COUNT, "gossiper", initializer=defer_logging))
             start_log_thread()
             loop.call_soon(defer_logging)
             threading.Thread(target=loop.run_forever, name="gossiper", daemon=True).start()

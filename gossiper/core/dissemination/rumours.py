@@ -100,6 +100,8 @@ URGENT_KEYS: Final = frozenset(
     }
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
+#: The keys with this prefix are quiet too. They hold the Merkle roots of shared maps, which change with every write.
+QUIET_PREFIX: Final = "MAP_"
 
 Push = GossipDigestAck2 | Rumour | Farewell
 """The requests whose replies acknowledge an entry."""
@@ -283,7 +285,8 @@ class RumourQueue:
         if not URGENT_KEYS.isdisjoint(change.keys):
             return _Entry(is_urgent=True)
         is_local = change.endpoint == self._state.endpoint
-        if is_local and not self._quiet_keys.issuperset(change.keys):
+        is_quiet = all(key in self._quiet_keys or key.startswith(QUIET_PREFIX) for key in change.keys)
+        if is_local and not is_quiet:
             # The delta starts where the last rumour ended, and so includes the quiet changes since then.
             base_version = min(self._pushed_version, change.old.states_version)
         # The owner decides whether a change is worth a rumour, so other nodes forward only what arrived as one.

@@ -1,0 +1,118 @@
+"""The file of a shared map: one SQLite database, which all processes of a machine use at the same time.
+
+SQLite does the locking and the crash recovery. No process owns any part of the file, so processes can come and go
+freely. It uses the rollback journal, because a damaged write-ahead log would lose its last commits without an error.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from antientropy.core.rows import Row
+from antientropy.errors import MapError
+
+#: How long to wait for another process that is using the file. It holds the lock for one transaction.
+_LOCK_TIMEOUT_SECONDS: Final = 10.0
+_VERSION_BYTES: Final = 8
+# A rank is the version followed by the digest, so ranks compare as rows do. An empty value is a tombstone.
+_CREATE: Final = """
+    CREATE TABLE IF NOT EXISTS entries (
+        sequence INTEGER PRIMARY KEY AUTOINCREMENT, key BLOB NOT NULL UNIQUE, rank BLOB NOT NULL, value BLOB NOT NULL
+    )
+"""
+_SAVE: Final = """
+    INSERT OR REPLACE INTO entries (key, rank, value) SELECT :key, :rank, :value
+    WHERE NOT EXISTS (SELECT 1 FROM entries WHERE key = :key AND rank >= :rank)
+"""
+_READ: Final = """
+    SELECT sequence, CAST(key AS BLOB), CAST(rank AS BLOB), CAST(value AS BLOB) FROM entries
+    WHERE sequence > ? ORDER BY sequence
+"""
+
+
+def _compute_rank(row: Row) -> bytes:
+    return row.version.to_bytes(_VERSION_BYTES, "big") + row.digest
+
+
+class MapFile:
+    """One process's connection to the file of a map, which is created if necessary. All methods raise ``MapError``.
+
+    Attributes:
+        was_complete: Whether a member has ever saved the whole map here, and not just the first part of a copy.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._last_sequence = 0
+        with self._translate_errors("open"):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._connection = sqlite3.connect(
+                path, _LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False
+            )
+            try:
+                self.was_complete = self._prepare()
+            except BaseException:
+                self._connection.close()
+                raise
+
+    def _prepare(self) -> bool:
+        self._connection.execute("PRAGMA synchronous = EXTRA")
+        ((verdict,),) = self._connection.execute("PRAGMA integrity_check(1)")
+        if verdict != "ok":
+            raise self._describe_damage(verdict)
+        self._connection.execute(_CREATE)
+        ((user_version,),) = self._connection.execute("PRAGMA user_version")
+        return bool(user_version)
+
+    def read_new_rows(self) -> list[Row]:
+        """Return the rows that any process has saved since the last call."""
+        with self._translate_errors("read"):
+            records = self._connection.execute(_READ, [self._last_sequence]).fetchall()
+        rows = []
+        for _, key, rank, value in records:
+            if None in {key, rank, value}:
+                raise self._describe_damage("an entry is incomplete")
+            row = Row(key, int.from_bytes(rank[:_VERSION_BYTES], "big"), value, deleted=not value)
+            # SQLite has no checksums, and a damaged row could win over the intact ones on all members.
+            if _compute_rank(row) != rank:
+                raise self._describe_damage("an entry does not match its checksum")
+            rows.append(row)
+        if records:
+            self._last_sequence = records[-1][0]
+        return rows
+
+    def save(self, rows: Iterable[Row]) -> None:
+        """Save those ``rows`` that win over the saved ones, in one durable transaction."""
+        records = ({"key": row.key, "rank": _compute_rank(row), "value": row.value} for row in rows)
+        with self._translate_errors("write"), self._connection:
+            self._connection.executemany(_SAVE, records)
+
+    def mark_complete(self) -> None:
+        """Record that the whole map has been saved."""
+        if not self.was_complete:
+            with self._translate_errors("write"):
+                self._connection.execute("PRAGMA user_version = 1")
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+    def _describe_damage(self, detail: object) -> MapError:
+        return MapError(
+            "storage",
+            f"{self._path} is damaged: {detail}; stop the processes that use it and move it away, so that they fetch "
+            "the map from other members, or restore a backup",
+        )
+
+    @contextmanager
+    def _translate_errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, sqlite3.OperationalError) as error:
+            raise MapError("storage", f"cannot {action} {self._path}: {error}") from error
+        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+            raise self._describe_damage(error) from error

@@ -1,0 +1,362 @@
+"""Keeps one member's copy of a shared map equal to the others, by direct calls.
+
+These rules hold:
+
+1. A local write is pushed to all live members. A push that fails is not repeated, because repair covers it.
+2. Each member publishes its Merkle root through gossip. Copies only advance, so a root is *covered* if this member has
+   had it, or has pulled from a member that had it. Once per gossip interval, it pulls from one member whose root is not
+   covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
+3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
+   The pull still gets every row that the peer had when it started, or a newer one.
+4. A member serves once it has pulled from a member that serves, or has ruled out that any other has rows that it lacks.
+   Only a member whose file has a complete map does not wait for members that are down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Final, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.cluster.map_table import CHUNK_ROWS, MapTable, encode_entries, encode_key
+from antientropy.cluster.ring import GONE_STATUSES
+from antientropy.core.diff.locator import LocateReply, Locator
+from antientropy.core.hashing import token_of
+from antientropy.core.tokens import TOKEN_MAX
+from antientropy.errors import MapError, PeerMessageError
+from antientropy.repair.rpc.codec import encode_tokens
+from antientropy.replica.indexed import in_thread
+from gossiper import (
+    AsyncGossiper,
+    CallError,
+    GossipError,
+    LifecycleError,
+    NotRunningError,
+    Status,
+    UnknownHandlerError,
+    UnreachableError,
+)
+from peerkit.logs import LogLimiter, get_logger
+from peerkit.tasks import WorkerPool, shield_quietly
+
+logger = get_logger(__name__)
+T = TypeVar("T")
+
+#: The number of covered roots to remember. Forgetting them also corrects a pull that a hash collision has misled.
+_COVERED_ROOTS_MAX: Final = 64
+#: The number of chunks that may wait for one peer. Beyond that, the oldest are left to repair.
+_QUEUED_CHUNKS_MAX: Final = 1_024
+#: The size up to which waiting chunks are pushed in one call.
+_PUSH_BYTES: Final = 256 * 1024
+
+
+class MapReplicator:
+    """Replicates the map ``name`` on the event loop on which it is created.
+
+    Args:
+        gossiper: The member, which must be running.
+        name: The name of the map.
+        clock: A function that returns the current time in seconds since the epoch.
+        on_change: A function that receives the keys that have changed, and an empty list when the map stops.
+    """
+
+    def __init__(
+        self, gossiper: AsyncGossiper, name: str, clock: Callable[[], float], on_change: Callable[[list[str]], None]
+    ) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        self.table: Final = MapTable(partial(self.loop.call_soon_threadsafe, self._handle_change))
+        self.is_serving = False
+        self.on_stop: Final = ExitStack()
+        self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change
+        self._gossip_key = f"MAP_{token_of(name.encode()):016X}"
+        self._random = Random(gossiper.config.random_seed)  # noqa: S311 - only chooses peers and salts
+        self._started_at = [gossiper.generation, self.loop.time()]
+        """A value that tells this run of the map from a later one at the same endpoint."""
+        self._worker = WorkerPool(1, f"antientropy map {name}")
+        self._covered_roots = deque[str](maxlen=_COVERED_ROOTS_MAX)
+        self._queues: dict[str, deque[bytes]] = {}
+        """The chunks that wait for each peer to which a push is in flight."""
+        self._pushes: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._stop_task: asyncio.Task[None] | None = None
+        self._log_limiter = LogLimiter()
+
+    # --- lifecycle ---
+
+    async def start(self, path: Path | None, timeout_seconds: float) -> None:
+        """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
+        # The file is queued first, so that no peer gets a reply from a copy that has not been loaded yet.
+        opening = self.loop.run_in_executor(self._worker, self.table.open, path)
+        try:
+            self.add_handler("describe", self._describe)
+            self.add_handler("push", self._receive)
+            self.add_handler("locate", partial(self._run, self.table.locate))
+            self.add_handler("fetch", partial(self._run, self.table.fetch))
+        finally:
+            was_complete = await opening
+        await self._join(timeout_seconds, was_complete=was_complete)
+        await self._run(self.table.mark_complete)
+        await self._publish_root()
+        self._check_not_stopping()
+        self.is_serving = True
+        _spawn(self._tasks, self._run_rounds())
+        _spawn(self._tasks, self._stop_with_gossiper())
+
+    def add_handler(self, operation: str, handler: Callable[..., Coroutine[Any, Any, Any]]) -> None:
+        """Handle the calls of ``operation`` on this map until it stops."""
+        name = f"map/{self._name}/{operation}"
+        self._gossiper.handler(name)(handler)
+        self.on_stop.callback(self._gossiper.remove_handler, name)
+
+    async def stop(self) -> None:
+        """Finish the writes and their pushes, and release all resources. This is idempotent."""
+        self.is_serving = False
+        if self._stop_task is None:
+            self._stop_task = asyncio.create_task(self._close())
+        await shield_quietly(self._stop_task)
+
+    async def _stop_with_gossiper(self) -> None:
+        await self._gossiper.wait_stopped()
+        await self.stop()
+
+    async def _close(self) -> None:
+        self._on_change([])
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._sync_file()  # The writes in progress are ahead of this in the worker's queue.
+        await asyncio.gather(*self._pushes, return_exceptions=True)
+        # A second map of the same name has failed to start without a root, and must leave the key of the first alone.
+        if self._covered_roots:
+            with suppress(GossipError):
+                await self._gossiper.publish({self._gossip_key: None})
+        self.on_stop.close()
+        await in_thread(self._worker, self.table.close)
+        self._worker.shutdown(wait=False)
+
+    def _check_not_stopping(self) -> None:
+        if self._stop_task is not None:
+            raise NotRunningError(f"the map {self._name!r} has stopped")
+
+    async def _run(self, function: Callable[..., T], *arguments: object) -> T:
+        """Return the result of ``function``, which runs in the one thread that may use the table."""
+        self._check_not_stopping()
+        return await in_thread(self._worker, function, *arguments)
+
+    async def _call(self, peer: str, operation: str, *arguments: object) -> Any:
+        return await self._gossiper.call(peer, f"map/{self._name}/{operation}", *arguments)
+
+    def _count(self, metric: str, amount: int = 1, **labels: str) -> None:
+        self._gossiper.metrics.increment(f"antientropy_map_{metric}_total", amount, map=self._name, **labels)
+
+    def _warn(self, key: object, message: str) -> None:
+        self._log_limiter.log(logger, logging.WARNING, key, "map %s: %s", self._name, message)
+
+    # --- writes ---
+
+    async def write(self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = ()) -> None:
+        """Set ``entries`` and delete ``deleted_keys``, or do neither."""
+        if asyncio.get_running_loop() is not self.loop:
+            raise LifecycleError(f"the map {self._name!r} must be written on the event loop on which it was started")
+        encoded = encode_entries(entries) | dict.fromkeys(map(encode_key, deleted_keys), b"")
+        await self._run(self.table.write, encoded, self._clock())
+        self._count("writes", len(encoded))
+
+    def _handle_change(self, keys: list[str], chunks: list[bytes]) -> None:
+        self._on_change(keys)
+        if not chunks:
+            return
+        # A member that has just opened the map has not been seen with its quiet key yet, so all members are called.
+        for view in self._gossiper.members(alive=True):
+            if view.endpoint == self._gossiper.endpoint:
+                continue
+            if view.endpoint not in self._queues:
+                self._queues[view.endpoint] = deque(maxlen=_QUEUED_CHUNKS_MAX)
+                _spawn(self._pushes, self._push(view.endpoint))
+            self._queues[view.endpoint].extend(chunks)
+
+    async def _push(self, peer: str) -> None:
+        queue = self._queues[peer]
+        try:
+            while queue:
+                chunks, size = [], 0
+                while queue and size < _PUSH_BYTES:
+                    chunks.append(queue.popleft())
+                    size += len(chunks[-1])
+                await self._call(peer, "push", *chunks)
+        except UnknownHandlerError:
+            pass  # The member does not have this map.
+        except GossipError as error:
+            self._count("push_failures")
+            self._warn(("push", peer), f"{peer} has missed a write, and must get it by repair: {error}")
+        finally:
+            del self._queues[peer]
+
+    async def _receive(self, *chunks: bytes) -> None:
+        await self._run(self.table.receive, chunks)
+        await self._sync_file()
+
+    async def _sync_file(self) -> None:
+        try:
+            await in_thread(self._worker, self.table.sync_file)
+        except MapError as error:
+            # Reads stay current, and the next round tries again.
+            self._count("save_failures")
+            self._warn("save", f"the writes of other members are not being saved: {error}")
+
+    # --- repair ---
+
+    async def _run_rounds(self) -> None:
+        while True:
+            await asyncio.sleep(self._gossiper.config.interval_seconds)
+            try:
+                await self._sync_file()
+                await self._publish_root()
+                await self._repair()
+            except Exception:
+                # Without rounds, the map would keep serving reads, but never catch up again.
+                logger.exception("internal_error map=%s", self._name)
+
+    async def _repair(self) -> None:
+        peers = [
+            view.endpoint for view in self._gossiper.members(alive=True) if self._has_uncovered_root(view.endpoint)
+        ]
+        if not peers:
+            return
+        peer = self._random.choice(peers)
+        try:
+            await self._pull(peer)
+        except UnknownHandlerError:
+            pass  # The member has just closed the map.
+        except (GossipError, PeerMessageError) as error:
+            self._count("repairs", outcome="failed")
+            self._warn(("repair", peer), f"cannot repair with {peer}: {error}")
+
+    async def _publish_root(self) -> None:
+        root = await self._run(self.table.compute_root)
+        self._covered_roots.append(root)
+        if self._get_published_root(self._gossiper.endpoint) != root:
+            try:
+                await self._gossiper.publish({self._gossip_key: f"{self._name},{root}"})
+            except (NotRunningError, LifecycleError):
+                pass  # An operator may have disabled gossip. The next round tries again.
+            except GossipError as error:
+                self._warn("publish", f"other members cannot repair from this one: {error}")
+
+    def _get_published_root(self, endpoint: str) -> str | None:
+        view = self._gossiper.member(endpoint)
+        value = None if view is None else view.get(self._gossip_key)
+        return None if value is None else value.rpartition(",")[2]
+
+    def _has_uncovered_root(self, endpoint: str) -> bool:
+        root = self._get_published_root(endpoint)
+        return bool(root) and root not in self._covered_roots
+
+    async def _describe(self) -> list[object]:
+        is_serving = self.is_serving
+        return [self._started_at, await self._run(self.table.compute_root), is_serving]
+
+    async def _fetch_description(self, peer: str) -> tuple[object, str, bool]:
+        match await self._call(peer, "describe"):
+            case [started_at, str(root), bool(is_serving)]:
+                return started_at, root, is_serving
+        raise PeerMessageError("invalid description of a map")
+
+    async def _pull(self, peer: str) -> bool:
+        """Fetch all rows of ``peer`` that win over the local ones, and return whether it was serving the map."""
+        published_root = self._get_published_root(peer)
+        started_at, root, is_serving = await self._fetch_description(peer)
+        if root and root != await self._run(self.table.compute_root):
+            await self._fetch(peer, await self._locate(peer))
+            if (await self._fetch_description(peer))[0] != started_at:
+                raise PeerMessageError("it has restarted during the repair")
+            self._count("repairs", outcome="completed")
+        self._covered_roots.extend({root, published_root or root})
+        return is_serving
+
+    async def _locate(self, peer: str) -> NDArray[np.uint64]:
+        """Return the ascending tokens at which ``peer`` has a row that may win."""
+        with await self._run(self.table.take_snapshot) as snapshot:
+            # A sketch would need the peer to keep a snapshot, and cannot see concurrent writes with the same version.
+            salt = self._random.getrandbits(32)
+            locator = Locator(snapshot, remote_count=0, with_digests=True, salt=salt, rows_max=TOKEN_MAX)
+            while (request := await self._run(locator.next_request)) is not None:
+                data = await self._call(peer, "locate", request.encode())
+                if not isinstance(data, bytes):
+                    raise PeerMessageError("invalid reply to a step of a descent")
+                await self._run(locator.feed, LocateReply.decode(data, request))
+        difference = locator.difference
+        return np.union1d(difference.tokens[difference.remote.wins_over(difference.local)], difference.colliding)
+
+    async def _fetch(self, peer: str, tokens: NDArray[np.uint64]) -> None:
+        while len(tokens):
+            chunk = await self._call(peer, "fetch", encode_tokens(tokens[:CHUNK_ROWS]))
+            rows = await self._run(self.table.receive, [chunk])
+            if rows[-1].token < tokens[0]:
+                raise PeerMessageError("the fetched rows are not those that were requested")
+            tokens = tokens[tokens > np.uint64(rows[-1].token)]
+            self._count("repaired_rows", len(rows))
+
+    # --- starting ---
+
+    async def _join(self, timeout_seconds: float, *, was_complete: bool) -> None:
+        problems = ["the copy has not finished"]
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                while problems := await self._try_to_join(was_complete=was_complete):  # noqa: ASYNC110 - retries
+                    await asyncio.sleep(self._gossiper.config.interval_seconds)
+        except TimeoutError:
+            raise MapError(
+                "incomplete",
+                f"cannot get the map {self._name!r} within {timeout_seconds:g} s: {'; '.join(problems)}. Start these "
+                "members, or if they are gone for good, remove them from the cluster and from the seeds",
+            ) from None
+
+    async def _try_to_join(self, *, was_complete: bool) -> list[str]:
+        """Pull from every member that replies, and return the reasons why this one must not serve yet."""
+        gossiper = self._gossiper
+        members = {view.endpoint for view in gossiper.members() if view.status not in {*GONE_STATUSES, Status.SHUTDOWN}}
+        errors: dict[str, Exception] = {}
+        # A seed that starts during a partition knows no members, although the other seeds may have the map.
+        for peers in (members, set(gossiper.info().seeds) - members):
+            if await self._pull_from_all(sorted(peers - {gossiper.endpoint}), errors):
+                return []
+        problems = []
+        for peer, error in errors.items():
+            is_refused = isinstance(error, UnreachableError) and error.is_refused
+            if isinstance(error, UnknownHandlerError) or (is_refused and not self._has_uncovered_root(peer)):
+                continue
+            if was_complete and (is_refused or not gossiper.is_alive(peer)):
+                self._warn(("start", peer), f"starting from the file, without any newer writes of {peer}: {error}")
+            else:
+                problems.append(f"{peer} may have it ({error})")
+        return problems
+
+    async def _pull_from_all(self, peers: list[str], errors: dict[str, Exception]) -> bool:
+        """Pull from ``peers``, add the failures to ``errors``, and return whether one of them was serving the map."""
+        # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
+        replies = await asyncio.gather(*map(self._fetch_description, peers), return_exceptions=True)
+        has_source = False
+        for peer, reply in zip(peers, replies, strict=True):
+            try:
+                if isinstance(reply, BaseException):
+                    raise reply
+                has_source |= await self._pull(peer)
+            except (CallError, PeerMessageError) as error:
+                errors[peer] = error
+        return has_source
+
+
+def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.create_task(work)
+    tasks.add(task)
+    task.add_done_callback(tasks.discard)
