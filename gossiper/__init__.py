@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from gossiper.core.messages import UserEvent
     from gossiper.core.owners import Owner
     from gossiper.errors import (
+        CallError,
+        CallTimeoutError,
         ConfigError,
         DeliveryError,
         GossipError,
@@ -43,7 +45,11 @@ if TYPE_CHECKING:
         LifecycleError,
         LocalStateError,
         NotRunningError,
+        OverloadedError,
         PublishError,
+        RemoteError,
+        UnknownHandlerError,
+        UnreachableError,
     )
     from gossiper.explain.text import format_explanation
     from gossiper.member.gossiper import AsyncGossiper, Gossiper
@@ -53,6 +59,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncGossiper",
+    "CallError",
+    "CallTimeoutError",
     "ConfigError",
     "DeliveryError",
     "EndpointAlive",
@@ -80,12 +88,16 @@ __all__ = [
     "LocalStateError",
     "LocalStopped",
     "NotRunningError",
+    "OverloadedError",
     "Owner",
     "PublishError",
+    "RemoteError",
     "Run",
     "StateChanged",
     "Status",
     "Tenure",
+    "UnknownHandlerError",
+    "UnreachableError",
     "UserEvent",
     "WatchedValue",
     "format_explanation",

@@ -56,6 +56,73 @@ class SeedError(GossipError):
     """A seed file or DNS name did not yield a usable list of seeds."""
 
 
+class CallError(GossipError):
+    """A direct call has failed. Each cause has its own subclass.
+
+    Args:
+        endpoint: The ``host:port`` that was called, or an empty string if no member matched.
+        message: A human-readable description of the failure.
+
+    Attributes:
+        may_have_run: False if the handler has certainly not run, so that the call can safely be repeated.
+    """
+
+    may_have_run = True
+
+    def __init__(self, endpoint: str, message: str) -> None:
+        self.endpoint = endpoint
+        super().__init__(message)
+
+
+class RemoteError(CallError):
+    """The handler raised an exception, or returned a value that cannot be sent.
+
+    Args:
+        endpoint: The ``host:port`` that was called.
+        type_name: The name of the exception's class, such as ``KeyError``.
+        detail: The message of the exception.
+    """
+
+    def __init__(self, endpoint: str, type_name: str, detail: str) -> None:
+        self.type_name = type_name
+        self.detail = detail
+        super().__init__(endpoint, f"the handler on {endpoint} raised {type_name}: {detail}")
+
+
+class UnknownHandlerError(CallError):
+    """The member has no handler of that name."""
+
+    may_have_run = False
+
+
+class OverloadedError(CallError):
+    """The member has rejected the call, because it is handling too many others."""
+
+    may_have_run = False
+
+
+class CallTimeoutError(CallError, TimeoutError):
+    """The member did not reply before the deadline. The handler may have run, and may still be running."""
+
+
+class UnreachableError(CallError):
+    """The member could not be reached, or the connection was lost before its reply.
+
+    Args:
+        endpoint: The ``host:port`` that was called, or an empty string if no member matched.
+        message: A human-readable description of the failure.
+        may_have_run: Whether the request may have been delivered.
+        is_refused: Whether the host has replied, but no member of this cluster is running at the endpoint.
+    """
+
+    def __init__(self, endpoint: str, message: str, *, may_have_run: bool, is_refused: bool = False) -> None:
+        self.may_have_run = may_have_run
+        self.is_refused = is_refused
+        super().__init__(endpoint, message)
+
+
+#: The ``TransportError.reason`` of a direct call that was not sent, because no connection could be established.
+NOT_CONNECTED: Final = "not_connected"
 #: The ``TransportError.reason`` used when the peer's host is reachable but nothing is listening on the port.
 CONNECTION_REFUSED: Final = "connection_refused"
 #: The ``TransportError.reason`` used when the secrets or certificates of the two sides do not match.

@@ -107,3 +107,13 @@ CHANNELS_MAX: Final = 128
 #: The maximum number of concurrent inbound RPCs, for gossip and the application's services together. Further calls fail
 #: with RESOURCE_EXHAUSTED.
 INBOUND_RPCS_MAX: Final = 256
+#: The maximum size of the arguments of a direct call, and of its result. Larger ones would delay gossip.
+CALL_BYTES_MAX: Final = 1024 * 1024
+#: The maximum size of the name of a handler.
+HANDLER_NAME_BYTES_MAX: Final = 128
+#: The maximum number of handlers that a member runs concurrently. It leaves half of ``INBOUND_RPCS_MAX`` to gossip.
+HANDLERS_RUNNING_MAX: Final = 128
+#: The maximum number of members that one ``call_all`` calls concurrently. It bounds the copies of the request.
+CALLS_CONCURRENT_MAX: Final = 32
+#: The longest deadline of a direct call. A far longer one overflows in gRPC, and expires immediately.
+CALL_SECONDS_MAX: Final = 86_400

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -25,6 +28,36 @@ class WorkerPool(ThreadPoolExecutor):
             except Exception as error:  # noqa: BLE001 - passed to the caller through the future
                 future.set_exception(error)
             return future
+
+
+class DaemonPool(Executor):
+    """Runs each job immediately in an idle or a new thread. A job that hangs cannot block the exit."""
+
+    def __init__(self, thread_name: str) -> None:
+        self._thread_name = thread_name
+        self._jobs = SimpleQueue[tuple[Future[Any], Callable[[], object]]]()
+        self._idle_threads = SimpleQueue[None]()
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+        """Start ``function``, and return the future of its result."""
+        try:
+            self._idle_threads.get_nowait()
+        except Empty:
+            threading.Thread(target=self._work, name=self._thread_name, daemon=True).start()
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+        self._jobs.put((future, partial(function, *args, **options)))
+        return future
+
+    def _work(self) -> None:
+        while True:
+            future, job = self._jobs.get()
+            try:
+                future.set_result(job())
+            except BaseException as error:  # noqa: BLE001 - passed to the caller through the future
+                future.set_exception(error)
+            del future, job
+            self._idle_threads.put(None)
 
 
 async def shield_quietly(future: asyncio.Future[T]) -> T:

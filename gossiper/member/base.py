@@ -21,6 +21,7 @@ from gossiper.core.owners import Owner
 from gossiper.errors import NotRunningError
 from gossiper.limits import TOKEN_MAX
 from gossiper.member import arguments
+from gossiper.member.direct_calls import DirectCalls, check_handler_name
 from gossiper.member.jobs import check_role
 from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked
 from gossiper.member.reports import (
@@ -38,16 +39,18 @@ if TYPE_CHECKING:
     from peerkit.tls.credentials import Tls
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., object])
 
 
 class GossiperBase:
     """The methods shared by ``Gossiper`` and ``AsyncGossiper``. All of them are thread-safe and return quickly."""
 
-    def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop) -> None:
+    def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop, calls: DirectCalls) -> None:
         self.config = runner.config
         self.metrics = runner.metrics
         self._runner = runner
         self._loop = loop
+        self._calls = calls
 
     def _read(self, function: Callable[[GossipEngine], T]) -> T:
         """Return what ``function`` computes from one consistent state of the engine. It must change nothing."""
@@ -388,6 +391,41 @@ class GossiperBase:
             return self.members()
 
         return Watch(subscription, key_prefix, lambda: self._runner.access.run_between_changes(catch_up))
+
+    # -- handlers of direct calls ------------------------------------------------------------------------------------
+
+    def handler(self, name: str) -> Callable[[F], F]:
+        """Return a decorator that lets members call a function by ``name``. This may be used before the start.
+
+        A coroutine function runs in a task on the event loop on which an ``AsyncGossiper`` was started, or on one in a
+        separate thread for a ``Gossiper``. It is cancelled at the caller's deadline. Any other function runs in a
+        thread. Up to 128 calls run concurrently, and none of them can delay gossip.
+
+        Args:
+            name: The name of the handler, 1 to 128 bytes.
+
+        Returns:
+            A decorator that registers the function, and returns it unchanged. It raises ``LifecycleError`` if another
+            function has that name.
+
+        Raises:
+            ValueError: ``name`` is empty, too long or not printable.
+        """
+        check_handler_name(name)
+
+        def register(function: F) -> F:
+            self._calls.add_handler(name, function)
+            return function
+
+        return register
+
+    def remove_handler(self, name: str) -> None:
+        """Stop accepting calls to a handler, if it exists. Calls in progress continue.
+
+        Args:
+            name: The name of the handler.
+        """
+        self._calls.remove_handler(check_handler_name(name))
 
     # -- operations --------------------------------------------------------------------------------------------------
 

@@ -22,13 +22,23 @@ from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
 from gossiper.core.messages import EchoReply, EchoRequest, Liveness, UserEvent
-from gossiper.errors import DeliveryError, LifecycleError, PublishError, TransportError
+from gossiper.errors import (
+    CallError,
+    DeliveryError,
+    LifecycleError,
+    NotRunningError,
+    PublishError,
+    TransportError,
+    UnreachableError,
+)
+from gossiper.limits import CALL_SECONDS_MAX, CALLS_CONCURRENT_MAX
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
+from gossiper.member.direct_calls import DirectCalls
 from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
 from gossiper.member.peer_views import collect_opinions
-from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, is_forked
+from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, get_handler_loop, is_forked, wait_on_loop
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, system_clock
 from gossiper.member.runs import Run, Tenure
@@ -133,7 +143,9 @@ class AsyncGossiper(GossiperBase):
         runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
         if own_thread:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
-        super().__init__(runner, ProtocolLoop(own_thread=own_thread))
+        calls = DirectCalls(runner, lambda: self._application_loop)
+        runner.transport.call_handler = calls.serve
+        super().__init__(runner, ProtocolLoop(own_thread=own_thread), calls)
         self._jobs = TaskJobs(runner, self._loop, self.events)
 
     async def __aenter__(self) -> Self:
@@ -328,6 +340,116 @@ class AsyncGossiper(GossiperBase):
             NotRunningError: The gossiper has stopped.
         """
         self._jobs.add_callback(callback)
+
+    async def call(self, endpoint: str, name: str, /, *values: Any, timeout_seconds: float = 5.0) -> Any:
+        """Call a :meth:`handler` of one member, which may be this one. The call is never repeated.
+
+        Args:
+            endpoint: The ``host:port`` of the member.
+            name: The name of the handler.
+            *values: The arguments of the handler. Each is a JSON value or bytes, and together they may have 1 MiB.
+            timeout_seconds: The deadline, in seconds.
+
+        Returns:
+            The result of the handler, which is a JSON value or bytes of at most 1 MiB.
+
+        Raises:
+            CallError: The call failed. The subclass tells why, and ``may_have_run`` whether it can safely be repeated.
+            TypeError: An argument is neither JSON nor bytes.
+            ValueError: An argument is invalid, or the arguments are too large.
+            NotRunningError: The gossiper is not running.
+        """
+        endpoint = arguments.check_endpoint("endpoint", endpoint)
+        return await self._calls.send(endpoint, self._prepare_call(name, values, timeout_seconds), timeout_seconds)
+
+    async def call_owner(
+        self,
+        key: str,
+        name: str,
+        /,
+        *values: Any,
+        where: Mapping[str, str] | None = None,
+        serving: bool | None = None,
+        timeout_seconds: float = 5.0,
+    ) -> Any:
+        """Call a handler on the :meth:`owner` of ``key``. A call that was certainly not delivered goes to the next one.
+
+        Args:
+            key: An arbitrary string, such as a customer id.
+            name: The name of the handler.
+            *values: The arguments of the handler, as for :meth:`call`.
+            where: Only members that publish all of these values are considered.
+            serving: True considers only members that are serving, and False only the others.
+            timeout_seconds: The deadline for all attempts together, in seconds.
+
+        Returns:
+            The result of the handler.
+
+        Raises:
+            UnreachableError: No member matches or can be reached. The other errors are those of :meth:`call`.
+        """
+        request = self._prepare_call(name, values, timeout_seconds)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_seconds
+        tried: set[str] = set()
+        failure = UnreachableError("", f"no live member can own the key {key!r}", may_have_run=False)
+        while (seconds_left := deadline - clock()) > 0:
+            owners = self.owners(key, len(tried) + 1, where=where, serving=serving)
+            endpoint = next((owner.endpoint for owner in owners if owner.endpoint not in tried), None)
+            if endpoint is None:
+                break
+            tried.add(endpoint)
+            try:
+                return await self._calls.send(endpoint, request, seconds_left)
+            except UnreachableError as error:
+                if error.may_have_run:
+                    raise
+                failure = error
+        raise failure
+
+    async def call_all(
+        self,
+        name: str,
+        /,
+        *values: Any,
+        where: Mapping[str, str] | None = None,
+        serving: bool | None = None,
+        timeout_seconds: float = 5.0,
+    ) -> dict[str, Any]:
+        """Call a handler on all live members that match, including this one. Up to 32 are called concurrently.
+
+        Args:
+            name: The name of the handler.
+            *values: The arguments of the handler, as for :meth:`call`.
+            where: Only members that publish all of these values are called.
+            serving: True calls only members that are serving, and False only the others.
+            timeout_seconds: The deadline for each member, in seconds.
+
+        Returns:
+            The result or the ``CallError`` of each member, by endpoint. Other errors are raised as by :meth:`call`.
+        """
+        request = self._prepare_call(name, values, timeout_seconds)
+        endpoints = [view.endpoint for view in self.members(where=where, serving=serving, alive=True)]
+        semaphore = asyncio.Semaphore(CALLS_CONCURRENT_MAX)
+
+        async def call(endpoint: str) -> Any:
+            async with semaphore:
+                try:
+                    return await self._calls.send(endpoint, request, timeout_seconds)
+                except CallError as error:
+                    return error
+
+        return dict(zip(endpoints, await asyncio.gather(*map(call, endpoints)), strict=True))
+
+    def _prepare_call(self, name: str, values: tuple[Any, ...], timeout_seconds: float) -> bytes:
+        check_not_forked()
+        arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
+        if timeout_seconds > CALL_SECONDS_MAX:
+            raise ValueError(f"timeout_seconds must be at most {CALL_SECONDS_MAX}, got {timeout_seconds}")
+        request = self._calls.encode_request(name, values)
+        if not self._runner.running:
+            raise NotRunningError("the gossiper is not running")
+        return request
 
     @_in_protocol_loop
     async def wait_settled(self, *, timeout_seconds: float = 60.0) -> bool:
@@ -607,7 +729,8 @@ class Gossiper(GossiperBase):
     ) -> None:
         config = resolve_config(config, settings)
         self._member = AsyncGossiper(config, own_thread=True, transport=transport, metrics=metrics)
-        super().__init__(self._member._runner, self._member._loop)  # noqa: SLF001 - the same member
+        super().__init__(self._member._runner, self._member._loop, self._member._calls)  # noqa: SLF001 - the same member
+        self._calls.get_handler_loop = get_handler_loop
         self._jobs = ThreadJobs(self._runner, self._loop, self.events)
 
     def __enter__(self) -> Self:
@@ -748,6 +871,20 @@ class Gossiper(GossiperBase):
         """
         self._jobs.add_callback(callback)
 
+    def run_async(self, function: Callable[[AsyncGossiper], Coroutine[Any, Any, T]]) -> T:
+        """Run code that is written for an ``AsyncGossiper`` with this member, on the event loop of its async handlers.
+
+        Args:
+            function: A coroutine function that receives this member as an ``AsyncGossiper``.
+
+        Returns:
+            The result of ``function``.
+
+        Raises:
+            LifecycleError: The caller is an async handler of a ``Gossiper``, which would wait for itself.
+        """
+        return wait_on_loop(get_handler_loop(), function(self._member))
+
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
             self.stop()
@@ -759,6 +896,9 @@ class Gossiper(GossiperBase):
     wait_settled = _make_blocking(AsyncGossiper.wait_settled)
     publish = _make_blocking(AsyncGossiper.publish)
     broadcast = _make_blocking(AsyncGossiper.broadcast)
+    call = _make_blocking(AsyncGossiper.call)
+    call_owner = _make_blocking(AsyncGossiper.call_owner)
+    call_all = _make_blocking(AsyncGossiper.call_all)
     leave = _make_blocking(AsyncGossiper.leave)
     disable_gossip = _make_blocking(AsyncGossiper.disable_gossip)
     enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)

@@ -33,6 +33,8 @@ _WORKER_THREAD_COUNT: Final = 4
 _startup_lock: Final = threading.Lock()
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The protocol loop, keyed by the id of the process that created it. A forked child inherits its parent's entry."""
+_handler_loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
+"""The event loop of the async handlers of blocking gossipers, keyed in the same way."""
 
 
 class Wakeup:
@@ -88,10 +90,31 @@ class _Call(Generic[T]):
         self._loop.call_soon_threadsafe(lambda: self.task.cancel())  # noqa: PLW0108 - the task may not exist yet
 
 
-def _wait_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def run_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of ``work``, which runs on ``loop``. That may be the caller's own.
+
+    Raises:
+        asyncio.CancelledError: The caller was cancelled, and has cancelled ``work`` too.
+    """
+    if loop is asyncio.get_running_loop():
+        return await work
+    done = Wakeup(asyncio.get_running_loop())
+    call = _Call(loop, work, done)
+    try:
+        await done.wait()
+    except asyncio.CancelledError:
+        call.cancel()
+        raise
+    return call.task.result()
+
+
+def wait_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Block until ``work`` has finished on the event loop of another thread, and return its result."""
     if loop is get_running_loop_or_none():
         work.close()
-        raise LifecycleError("a blocking call on the protocol thread, for example in a finalizer, would never return")
+        raise LifecycleError(
+            "a blocking call on a thread of the gossiper, as in a finalizer or an async handler, would never return"
+        )
     done = Wakeup()
     call = _Call(loop, work, done)
     try:
@@ -110,7 +133,7 @@ def call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> 
     async def call() -> T:
         return function()
 
-    return _wait_on_loop(loop, call())
+    return wait_on_loop(loop, call())
 
 
 class ProtocolLoop:
@@ -134,20 +157,13 @@ class ProtocolLoop:
         if self.is_protocol_thread():
             self._caller_loop = asyncio.get_running_loop()
             return await function(*args, **options)
-        done = Wakeup(asyncio.get_running_loop())
-        call = _Call(_get_protocol_loop(), function(*args, **options), done)
-        try:
-            await done.wait()
-        except asyncio.CancelledError:
-            call.cancel()
-            raise
-        return call.task.result()
+        return await run_on_loop(_get_protocol_loop(), function(*args, **options))
 
     def wait(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **options: P.kwargs) -> T:
         """Run the coroutine ``function(...)`` on the protocol loop, blocking the current thread until it finishes."""
         # Get the loop first, so that no coroutine is created if the fork check fails.
         loop = self._caller_loop if self._caller_loop is not None and not self._own_thread else _get_protocol_loop()
-        return _wait_on_loop(loop, function(*args, **options))
+        return wait_on_loop(loop, function(*args, **options))
 
     def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Call a non-blocking function on the protocol loop and return its result."""
@@ -193,6 +209,19 @@ def check_not_forked() -> None:
             "this process was forked after a gossiper had been started, but threads and connections do not survive a "
             "fork; start gossipers after the fork, or use the 'spawn' start method of multiprocessing"
         )
+
+
+def get_handler_loop() -> asyncio.AbstractEventLoop:
+    """Return the event loop on which blocking gossipers run the application's coroutines. It starts on first use."""
+    check_not_forked()
+    if os.getpid() not in _handler_loops:
+        loop = asyncio.SelectorEventLoop()
+        # This needs no lock, for which the protocol thread might have to wait.
+        if _handler_loops.setdefault(os.getpid(), loop) is loop:
+            threading.Thread(target=loop.run_forever, name="gossiper async handlers", daemon=True).start()
+        else:
+            loop.close()
+    return _handler_loops[os.getpid()]
 
 
 def _get_protocol_loop() -> asyncio.AbstractEventLoop:

@@ -30,6 +30,9 @@ TRANSIENT_REASONS: Final = MappingProxyType(
 #: The rejection reasons that the sender's ``TransportError`` preserves. All others become "refused".
 PRESERVED_REASONS: Final = frozenset({"too_large", "wrong_receiver"})
 
+#: A coroutine function that receives the request of a direct call, and returns the response.
+CallHandler = Callable[[bytes], Awaitable[bytes]]
+
 
 class Handler(Protocol):
     """A callback that handles requests from peers."""
@@ -46,6 +49,9 @@ class Handler(Protocol):
 
 class Transport(Protocol):
     """The interface for receiving requests from peers and sending requests to them."""
+
+    call_handler: CallHandler | None
+    """The function that answers direct calls. It is set before the start."""
 
     async def start(self, handler: Handler) -> str:
         """Start listening, and pass each incoming request to ``handler``.
@@ -80,6 +86,15 @@ class Transport(Protocol):
 
         Raises:
             TransportError: If the stream fails, times out or ends early. The reasons are those of :meth:`send`.
+        """
+        ...
+
+    async def call(self, peer: str, request: bytes, timeout_seconds: float) -> bytes:
+        """Return the response of the ``call_handler`` of ``peer``. The request is sent at most once.
+
+        Raises:
+            TransportError: If the call fails. It was not delivered if the ``reason`` is ``connection_refused``,
+                ``untrusted``, ``not_connected`` or ``overloaded``.
         """
         ...
 

@@ -17,7 +17,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import grpc
 import grpc.aio
@@ -25,12 +25,20 @@ import grpc.aio
 from gossiper import limits
 from gossiper.core.endpoints import expand_port_range, parse_endpoint
 from gossiper.core.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
-from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, LocalStateError, PeerProtocolError, TransportError
+from gossiper.errors import (
+    CONNECTION_REFUSED,
+    NOT_CONNECTED,
+    UNTRUSTED,
+    LocalStateError,
+    PeerProtocolError,
+    TransportError,
+)
 from gossiper.metrics import GossipMetrics
-from gossiper.transport.base import TRANSIENT_REASONS, Handler, MessageCoder
-from gossiper.v1 import gossip_pb2
+from gossiper.transport.base import TRANSIENT_REASONS, CallHandler, Handler, MessageCoder
+from gossiper.v1 import calls_pb2, gossip_pb2
 from peerkit.rpc.admission import get_peer_host
 from peerkit.rpc.channels import (
+    CONNECT_FAILURE_PREFIX,
     CONNECTION_AGE_OPTIONS,
     Channels,
     ListenError,
@@ -66,6 +74,9 @@ _METHOD_BY_KIND: Final = {
     "view_request": "GetView",
 }
 _WATCH_METHOD: Final = "Watch"
+_CALL_SERVICE_NAME: Final = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
+#: The time to connect for a direct call. It leaves part of the default deadline for the next owner of a key.
+_CALL_CONNECT_MS: Final = 3_000
 
 #: The time after which the server closes an idle connection. Callers close those that they no longer need much sooner.
 CONNECTION_IDLE_MS: Final = 120_000
@@ -179,6 +190,16 @@ class GrpcTransport:
         self._channels = Channels(
             tls, _PeerChannel, channels_max=channels_max, get_aliases=get_aliases, **_CHANNEL_OPTIONS
         )
+        # Direct calls have their own connections, so that gossip never waits behind a large request.
+        self._call_channels = Channels(
+            tls,
+            lambda channel: channel.unary_unary(f"/{_CALL_SERVICE_NAME}/Call"),
+            channels_max=channels_max,
+            get_aliases=get_aliases,
+            min_reconnect_backoff_ms=_CALL_CONNECT_MS,
+            enable_channelz=0,
+        )
+        self.call_handler: CallHandler | None = None
         self.cut_off = False
         """Whether a network outage is being simulated. While True, no messages are sent or received."""
         self._running = False
@@ -199,6 +220,8 @@ class GrpcTransport:
         methods[_WATCH_METHOD] = self._make_watch_handler(handler)
         try:
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE_NAME, methods),))
+            if self.call_handler is not None:
+                server.add_generic_rpc_handlers((self._make_call_service(self.call_handler),))
             for service in self._services:
                 service(server)
             bound_endpoint = await self._bind(server)
@@ -245,7 +268,7 @@ class GrpcTransport:
         for call in self._watch_calls:
             call.cancel()
         async with self._stop_lock:
-            shutdowns = [self._channels.close(grace_seconds)]
+            shutdowns = [self._channels.close(grace_seconds), self._call_channels.close(grace_seconds)]
             if self._server is not None:
                 shutdowns.append(stop_server(self._server, grace_seconds))
             await asyncio.gather(*shutdowns)
@@ -257,7 +280,9 @@ class GrpcTransport:
         """Send ``request`` to ``peer`` and return the reply. Close the channel if the reply names another sender."""
 
         async def transmit(kind: str, data: bytes) -> bytes:
-            reply_data = await self._call(peer, partial(_call_unary, kind, data), timeout_seconds)
+            reply_data = await self._call(
+                peer, partial(_call_unary, kind, data), timeout_seconds, self._channels, _make_transport_error
+            )
             # If the deadline expires just as the reply arrives, grpcio 1.86 can skip decompression and still report OK.
             if reply_data.startswith(_GZIP_MAGIC):
                 raise TransportError(f"the reply from {peer} arrived as the deadline expired", reason="deadline")
@@ -293,9 +318,19 @@ class GrpcTransport:
                 raise TransportError(f"{peer} ended the heartbeat stream early", reason="unavailable")
 
         def transmit(_kind: str, data: bytes, on_message: Callable[[bytes], None]) -> Awaitable[None]:
-            return self._call(peer, partial(read_stream, data, on_message), timeout_seconds)
+            return self._call(
+                peer, partial(read_stream, data, on_message), timeout_seconds, self._channels, _make_transport_error
+            )
 
         await self._coder.watch(peer, request, on_heartbeat, transmit)
+
+    async def call(self, peer: str, request: bytes, timeout_seconds: float) -> bytes:
+        """Send the request of a direct call to ``peer``, and return the response."""
+
+        def send(method: _Call, seconds: float) -> Awaitable[bytes]:
+            return method(request, timeout=seconds)
+
+        return await self._call(peer, send, timeout_seconds, self._call_channels, _make_call_error)
 
     def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write ``heartbeat`` to every stream that a peer has opened, without blocking."""
@@ -308,7 +343,12 @@ class GrpcTransport:
         self._metrics.set("gossiper_channels", len(self._channels.endpoints))
 
     async def _call(
-        self, peer: str, call: Callable[[_PeerChannel, float], Awaitable[_T]], timeout_seconds: float
+        self,
+        peer: str,
+        call: Callable[[Any, float], Awaitable[_T]],
+        timeout_seconds: float,
+        channels: Channels,
+        make_error: Callable[[str, grpc.StatusCode, str], TransportError],
     ) -> _T:
         """Run ``call`` on the channel to ``peer``, which stays open meanwhile, and translate its errors."""
         if not self._running:
@@ -318,16 +358,16 @@ class GrpcTransport:
             raise TransportError(f"the request to {peer} timed out", reason="deadline", retriable=True)
         # A starting member calls every port of its range. Nearly all are closed, and a channel for each would cost
         # several times the rest of the start.
-        if peer in self._port_range and peer not in self._channels.endpoints and _is_port_closed(peer):
+        if peer in self._port_range and peer not in channels.endpoints and _is_port_closed(peer):
             raise _make_transport_error(peer, grpc.StatusCode.UNAVAILABLE, os.strerror(errno.ECONNREFUSED))
         try:
-            return await self._channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
+            return await channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
         except UntrustedPeerError as error:
             if self._notices is not None:
                 self._notices.send(*error.cause.server)
             raise TransportError(str(error.cause), reason=UNTRUSTED, retriable=False) from None
         except grpc.aio.AioRpcError as error:
-            raise _make_transport_error(peer, error.code(), error.details() or "") from None
+            raise make_error(peer, error.code(), error.details() or "") from None
         except (asyncio.CancelledError, grpc.aio.UsageError):
             if self._running or is_cancelling():
                 raise
@@ -376,6 +416,17 @@ class GrpcTransport:
 
         method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_stream_rpc_method_handler(serve)
         return method
+
+    def _make_call_service(self, call_handler: CallHandler) -> grpc.GenericRpcHandler:
+        """Return the gRPC service for direct calls."""
+
+        async def serve(data: bytes, context: _Context) -> bytes:
+            await self._accept_call(context)
+            return await call_handler(data)
+
+        return grpc.method_handlers_generic_handler(
+            _CALL_SERVICE_NAME, {"Call": grpc.unary_unary_rpc_method_handler(serve)}
+        )
 
     async def _accept_call(self, context: _Context) -> str:
         """Wait until no outage is being simulated, and return the caller's host."""
@@ -433,3 +484,15 @@ def _make_transport_error(peer: str, status: grpc.StatusCode, details: str) -> T
     retriable = is_transient or details.partition(":")[0] in TRANSIENT_REASONS
     outcome = "rejected the request" if status in _REJECTION_STATUSES else status.name
     return TransportError(f"{peer} {outcome}: {details}", reason=reason, retriable=retriable)
+
+
+def _make_call_error(peer: str, status: grpc.StatusCode, details: str) -> TransportError:
+    """Return the ``TransportError`` for a direct call. Its reason also tells whether the call was delivered."""
+    error = _make_transport_error(peer, status, details)
+    if status is grpc.StatusCode.RESOURCE_EXHAUSTED and error.reason != "too_large":
+        error.reason = "overloaded"  # Admission control has rejected it.
+    elif status is grpc.StatusCode.UNAVAILABLE and details.startswith(CONNECT_FAILURE_PREFIX):
+        error.reason = CONNECTION_REFUSED if error.reason == CONNECTION_REFUSED else NOT_CONNECTED
+    elif error.reason == CONNECTION_REFUSED:
+        error.reason = "unavailable"  # An established connection has failed.
+    return error

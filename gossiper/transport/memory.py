@@ -11,11 +11,13 @@ from gossiper.core.endpoints import format_endpoint, parse_endpoint
 from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
-from gossiper.transport.base import PRESERVED_REASONS, TRANSIENT_REASONS, Handler, MessageCoder
+from gossiper.transport.base import PRESERVED_REASONS, TRANSIENT_REASONS, CallHandler, Handler, MessageCoder
 from peerkit.rpc.fake_network import MemoryNetwork
 
 #: The service name of gossip on the network. The method name is the kind of request, such as ``syn``.
 SERVICE: Final = "gossip"
+#: The service name of direct calls on the network.
+CALL_SERVICE: Final = "calls"
 #: The first port to try when port 0 is requested.
 FIRST_PORT: Final = 7000
 
@@ -49,6 +51,7 @@ class MemoryTransport:
         self._network = network
         self._endpoint = endpoint
         self._coder = MessageCoder(GossipMetrics() if metrics is None else metrics)
+        self.call_handler: CallHandler | None = None
         self._started = False
         self._running = False
 
@@ -78,6 +81,8 @@ class MemoryTransport:
             partial(self._coder.handle_request, handler),
             subscribe=partial(self._coder.open_stream, handler),
         )
+        if (call_handler := self.call_handler) is not None:
+            self._network.serve(endpoint, CALL_SERVICE, lambda _method, data, _source: call_handler(data))
         self._endpoint = endpoint
         self._started = self._running = True
         return endpoint
@@ -123,6 +128,23 @@ class MemoryTransport:
             return self._call(peer, call, timeout_seconds)
 
         await self._coder.watch(peer, request, on_heartbeat, transmit)
+
+    async def call(self, peer: str, request: bytes, timeout_seconds: float) -> bytes:
+        """Make a direct call.
+
+        Args:
+            peer: The ``host:port`` of the receiver.
+            request: The encoded request.
+            timeout_seconds: The deadline of the call, in seconds.
+
+        Returns:
+            The encoded response.
+
+        Raises:
+            TransportError: If the call fails or times out.
+        """
+        call = partial(self._network.call, self._endpoint, peer, CALL_SERVICE, "call", request)
+        return await self._call(peer, call, timeout_seconds)
 
     def send_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write a heartbeat to every stream that a peer has opened.

@@ -1,0 +1,229 @@
+"""Direct calls: the handlers that an application has registered, and its calls to those of other members.
+
+These rules hold:
+
+1. A request is sent at most once. An error says that the handler has not run only if no connection existed, or if the
+   receiver has said so.
+2. No handler runs on the protocol's thread, and neither does the decoding of its arguments.
+3. A call to this member is encoded, limited and answered like any other. It only skips the transport.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from gossiper import limits
+from gossiper.errors import (
+    CONNECTION_REFUSED,
+    NOT_CONNECTED,
+    UNTRUSTED,
+    CallError,
+    CallTimeoutError,
+    LifecycleError,
+    NotRunningError,
+    OverloadedError,
+    RemoteError,
+    TransportError,
+    UnknownHandlerError,
+    UnreachableError,
+)
+from gossiper.member import arguments
+from gossiper.member.protocol_loop import run_on_loop
+from gossiper.member.runner import ProtocolRunner
+from gossiper.v1.calls_pb2 import CallRequest, CallResponse
+from peerkit.logs import get_logger
+from peerkit.tasks import DaemonPool, shield_quietly
+from peerkit.values import TAG_BYTES, decode_value, encode_value
+
+logger = get_logger(__name__)
+
+_DETAIL_CHARACTERS_MAX: Final = 2_000
+_OUTCOME_LABELS: Final = {
+    RemoteError: "remote_error",
+    UnknownHandlerError: "unknown_handler",
+    OverloadedError: "overloaded",
+    CallTimeoutError: "timeout",
+    UnreachableError: "unreachable",
+}
+#: The threads of the blocking handlers of all members in this process. ``HANDLERS_RUNNING_MAX`` bounds their number.
+_POOL: Final = DaemonPool("gossiper handler")
+
+
+def check_handler_name(name: object) -> str:
+    """Return ``name`` if it is a valid name of a handler."""
+    text = arguments.check_text("name", name)
+    if not text.isprintable() or not 0 < len(text.encode()) <= limits.HANDLER_NAME_BYTES_MAX:
+        raise ValueError(f"name must be printable and have 1 to {limits.HANDLER_NAME_BYTES_MAX} bytes, got {text!r}")
+    return text
+
+
+def _encode_values(description: str, values: Sequence[object]) -> list[bytes]:
+    encoded = [encode_value(value) for value in values]
+    _check_size(description, encoded)
+    return encoded
+
+
+def _check_size(description: str, encoded: Sequence[bytes]) -> None:
+    if (size := sum(len(data) - TAG_BYTES for data in encoded)) > limits.CALL_BYTES_MAX:
+        raise ValueError(f"{description} must have at most {limits.CALL_BYTES_MAX:,} bytes, got {size:,}")
+
+
+class DirectCalls:
+    """Sends and serves the direct calls of one member.
+
+    Attributes:
+        get_handler_loop: A function that returns the event loop on which async handlers run.
+    """
+
+    def __init__(self, runner: ProtocolRunner, get_handler_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+        self.get_handler_loop = get_handler_loop
+        self._runner = runner
+        self._handlers: dict[str, Callable[..., object]] = {}
+        self._running_count = 0
+
+    def add_handler(self, name: str, function: Callable[..., object]) -> None:
+        """Register a handler. This is thread-safe."""
+        if not callable(function):
+            arguments.reject_type("a handler", function, "a function")
+        if self._handlers.setdefault(name, function) is not function:
+            raise LifecycleError(f"this member already has a handler named {name!r}; remove it first")
+
+    def remove_handler(self, name: str) -> None:
+        """Unregister a handler, if there is one. This is thread-safe."""
+        self._handlers.pop(name, None)
+
+    # -- sending -----------------------------------------------------------------------------------------------------
+
+    def encode_request(self, name: str, values: Sequence[object]) -> bytes:
+        """Return the request for a call, or raise ``TypeError`` or ``ValueError``."""
+        request = CallRequest(
+            cluster_name=self._runner.config.cluster_name,
+            handler=check_handler_name(name),
+            arguments=_encode_values("the arguments of a call", values),
+        )
+        return request.SerializeToString()
+
+    async def send(self, endpoint: str, request: bytes, timeout_seconds: float) -> Any:
+        """Return the result of a call, or raise ``CallError`` or ``NotRunningError``. Any event loop may call this."""
+        runner = self._runner
+        if not runner.running or runner.access.loop is None:
+            raise NotRunningError("the gossiper is not running")
+        try:
+            response = await run_on_loop(runner.access.loop, self._transmit(endpoint, request, timeout_seconds))
+            result = _decode_result(endpoint, response)
+        except CallError as error:
+            runner.metrics.increment("gossiper_calls_total", outcome=_OUTCOME_LABELS[type(error)])
+            raise
+        runner.metrics.increment("gossiper_calls_total", outcome="succeeded")
+        return result
+
+    async def _transmit(self, endpoint: str, request: bytes, timeout_seconds: float) -> bytes:
+        try:
+            if endpoint != self._runner.engine.config.endpoint:
+                return await self._runner.transport.call(endpoint, request, timeout_seconds)
+            async with asyncio.timeout(timeout_seconds):
+                return await self.serve(request)
+        except TimeoutError:
+            reason, detail = "deadline", ""
+        except TransportError as error:
+            reason, detail = error.reason, str(error)
+        if reason == "deadline":
+            raise CallTimeoutError(endpoint, f"{endpoint} did not reply within {timeout_seconds:.3g} s")
+        if reason == "overloaded":
+            raise OverloadedError(endpoint, detail)
+        is_refused = reason in {CONNECTION_REFUSED, UNTRUSTED}
+        may_have_run = not is_refused and reason != NOT_CONNECTED
+        raise UnreachableError(endpoint, detail, may_have_run=may_have_run, is_refused=is_refused)
+
+    # -- serving -----------------------------------------------------------------------------------------------------
+
+    async def serve(self, data: bytes) -> bytes:
+        """Return the response to a request. This runs on the protocol's event loop."""
+        response = await self._dispatch(data)
+        outcome = CallResponse.Outcome.Name(response.outcome).removeprefix("OUTCOME_").lower()
+        self._runner.metrics.increment("gossiper_calls_served_total", outcome=outcome)
+        return response.SerializeToString()
+
+    async def _dispatch(self, data: bytes) -> CallResponse:
+        try:
+            request = CallRequest.FromString(data)
+            _check_size("the arguments of a call", request.arguments)
+        except (DecodeError, ValueError) as error:
+            return _describe_exception(error)
+        if request.cluster_name != self._runner.config.cluster_name:
+            return CallResponse(outcome=CallResponse.OUTCOME_NOT_A_MEMBER, detail="belongs to another cluster")
+        if not self._runner.running:
+            return CallResponse(outcome=CallResponse.OUTCOME_NOT_A_MEMBER, detail="is starting or stopping")
+        if (handler := self._handlers.get(request.handler)) is None:
+            detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
+            return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail)
+        if self._running_count >= limits.HANDLERS_RUNNING_MAX:
+            detail = f"is already handling {self._running_count} calls"
+            return CallResponse(outcome=CallResponse.OUTCOME_OVERLOADED, detail=detail)
+        if inspect.iscoroutinefunction(handler):
+            self._running_count += 1
+            try:
+                return await run_on_loop(self.get_handler_loop(), _run_async_handler(handler, request))
+            finally:
+                self._running_count -= 1
+        # A thread cannot be cancelled, so it counts until it returns, even after the caller has given up.
+        future = asyncio.get_running_loop().run_in_executor(_POOL, _run_blocking_handler, handler, request)
+        self._running_count += 1
+        future.add_done_callback(self._finish_blocking_handler)
+        return await shield_quietly(future)
+
+    def _finish_blocking_handler(self, _future: object) -> None:
+        self._running_count -= 1
+
+
+def _run_blocking_handler(handler: Callable[..., object], request: CallRequest) -> CallResponse:
+    try:
+        return _describe_result(handler(*map(decode_value, request.arguments)))
+    except BaseException as error:  # noqa: BLE001 - the caller receives it
+        return _describe_exception(error)
+
+
+async def _run_async_handler(handler: Callable[..., Any], request: CallRequest) -> CallResponse:
+    try:
+        return _describe_result(await handler(*map(decode_value, request.arguments)))
+    except (Exception, SystemExit, asyncio.CancelledError) as error:
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        return _describe_exception(error)
+
+
+def _describe_result(result: object) -> CallResponse:
+    (data,) = _encode_values("the result of a call", [result])
+    return CallResponse(outcome=CallResponse.OUTCOME_RETURNED, result=data)
+
+
+def _describe_exception(error: BaseException) -> CallResponse:
+    logger.debug("a handler failed", exc_info=error)
+    detail = str(error)[:_DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    return CallResponse(outcome=CallResponse.OUTCOME_RAISED, type_name=type(error).__name__, detail=detail)
+
+
+def _decode_result(endpoint: str, data: bytes) -> Any:
+    """Return the result in a response, or raise the ``CallError`` that it describes."""
+    try:
+        response = CallResponse.FromString(data)
+        if response.outcome == CallResponse.OUTCOME_RETURNED:
+            return decode_value(response.result)
+    except (DecodeError, ValueError):
+        response = CallResponse()
+    message = f"{endpoint} {response.detail}"
+    match response.outcome:
+        case CallResponse.OUTCOME_RAISED:
+            raise RemoteError(endpoint, response.type_name, response.detail)
+        case CallResponse.OUTCOME_UNKNOWN_HANDLER:
+            raise UnknownHandlerError(endpoint, message)
+        case CallResponse.OUTCOME_OVERLOADED:
+            raise OverloadedError(endpoint, message)
+        case CallResponse.OUTCOME_NOT_A_MEMBER:
+            raise UnreachableError(endpoint, message, may_have_run=False, is_refused=True)
+    raise UnreachableError(endpoint, f"the reply of {endpoint} is malformed", may_have_run=True)
