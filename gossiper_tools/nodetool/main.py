@@ -14,6 +14,7 @@ from gossiper_tools.nodetool import (
     gossipinfo,
     info,
     jobs,
+    maps,
     netstats,
     repair,
     repair_admin,
@@ -57,6 +58,7 @@ _DISRUPTIVE_COMMANDS: Final = (
     "removenode",
     "assassinate",
     "recreate",
+    "deleteentry",
     "setreplicationfactor",
 )
 
@@ -97,6 +99,10 @@ for _command in (
     ring.getendpoints,
     why.why,
     jobs.jobs,
+    maps.maps,
+    maps.getentry,
+    maps.setentry,
+    maps.deleteentry,
     describecluster.describecluster,
     gossipinfo.gossipinfo,
     info.info,

@@ -21,7 +21,7 @@ from itertools import chain, islice
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import ApplicationState
+from gossiper.core.application_states import MAP_KEY_PREFIX, ApplicationState
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.events import (
     EndpointDead,
@@ -100,8 +100,6 @@ URGENT_KEYS: Final = frozenset(
     }
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
-#: The keys with this prefix are quiet too. They hold the Merkle roots of shared maps, which change with every write.
-QUIET_PREFIX: Final = "MAP_"
 
 Push = GossipDigestAck2 | Rumour | Farewell
 """The requests whose replies acknowledge an entry."""
@@ -285,7 +283,7 @@ class RumourQueue:
         if not URGENT_KEYS.isdisjoint(change.keys):
             return _Entry(is_urgent=True)
         is_local = change.endpoint == self._state.endpoint
-        is_quiet = all(key in self._quiet_keys or key.startswith(QUIET_PREFIX) for key in change.keys)
+        is_quiet = all(key in self._quiet_keys or key.startswith(MAP_KEY_PREFIX) for key in change.keys)
         if is_local and not is_quiet:
             # The delta starts where the last rumour ended, and so includes the quiet changes since then.
             base_version = min(self._pushed_version, change.old.states_version)
