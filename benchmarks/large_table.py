@@ -51,7 +51,7 @@ from gossiper.core.messages import (
 from gossiper.core.versions import Now
 from gossiper.metrics import GossipMetrics
 from gossiper.testing import VirtualClock, run
-from gossiper.transport.base import Handler, MessageCoder
+from gossiper.transport.base import CallHandler, Handler, MessageCoder
 from gossiper.wire import codec
 
 MEMBER: Final = "127.255.0.1:7000"
@@ -75,6 +75,8 @@ ROW_TITLES: Final = {
 
 class _OtherMembers:
     """A transport behind which one engine plays ``count`` members."""
+
+    call_handler: CallHandler | None = None
 
     def __init__(self, count: int, clock: Callable[[], Now]) -> None:
         self.totals: Counter[str] = Counter()
@@ -145,6 +147,9 @@ class _OtherMembers:
             effects, _ = self._exchange.handle_ack(MEMBER, syn, ack, was_fast=True)
             assert not any(isinstance(effect, Send) for effect in effects), "an idle exchange took more than one call"
         self.totals.update(exchanges=1, bytes=len(data) + len(reply_data))
+
+    async def call(self, peer: str, request: bytes, timeout_seconds: float) -> bytes:
+        raise NotImplementedError
 
     async def start(self, handler: Handler) -> str:
         self._handler = handler

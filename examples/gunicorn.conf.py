@@ -5,5 +5,8 @@ from typing import Any
 
 
 def post_worker_init(worker: Any) -> None:
-    """Start the member `g` of the application's module. This runs after the last fork, with or without --preload."""
-    importlib.import_module(worker.app.app_uri.partition(":")[0]).g.start()
+    """Start the module's member `g` and its map `flags`. This runs after the last fork, with or without --preload."""
+    module = importlib.import_module(worker.app.app_uri.partition(":")[0])
+    module.g.start()
+    if hasattr(module, "flags"):
+        module.flags.start()

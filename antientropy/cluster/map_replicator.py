@@ -73,7 +73,9 @@ class MapReplicator:
         self, gossiper: AsyncGossiper, name: str, clock: Callable[[], float], on_change: Callable[[list[str]], None]
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        self.table: Final = MapTable(partial(self.loop.call_soon_threadsafe, self._handle_change))
+        self.table: Final = MapTable(
+            lambda keys, chunks: self.loop.call_soon_threadsafe(self._handle_change, keys, chunks)
+        )
         self.is_serving = False
         self.on_stop: Final = ExitStack()
         self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change

@@ -219,7 +219,8 @@ class _MapBase(Mapping[str, Any]):
         Raises:
             TypeError: ``callback`` is not a function of the right kind.
         """
-        if not callable(callback) or (isinstance(self, SharedMap) and inspect.iscoroutinefunction(callback)):
+        is_function: bool = callable(callback)
+        if not is_function or (isinstance(self, SharedMap) and inspect.iscoroutinefunction(callback)):
             raise TypeError(
                 f"callback must be a function, and can be async only for an AsyncSharedMap, got {callback!r}"
             )

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
+from gossiper import limits
 from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
@@ -31,7 +32,6 @@ from gossiper.errors import (
     TransportError,
     UnreachableError,
 )
-from gossiper.limits import CALL_SECONDS_MAX, CALLS_CONCURRENT_MAX
 from gossiper.member import arguments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
@@ -430,7 +430,7 @@ class AsyncGossiper(GossiperBase):
         """
         request = self._prepare_call(name, values, timeout_seconds)
         endpoints = [view.endpoint for view in self.members(where=where, serving=serving, alive=True)]
-        semaphore = asyncio.Semaphore(CALLS_CONCURRENT_MAX)
+        semaphore = asyncio.Semaphore(limits.CALLS_CONCURRENT_MAX)
 
         async def call(endpoint: str) -> Any:
             async with semaphore:
@@ -444,8 +444,8 @@ class AsyncGossiper(GossiperBase):
     def _prepare_call(self, name: str, values: tuple[Any, ...], timeout_seconds: float) -> bytes:
         check_not_forked()
         arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
-        if timeout_seconds > CALL_SECONDS_MAX:
-            raise ValueError(f"timeout_seconds must be at most {CALL_SECONDS_MAX}, got {timeout_seconds}")
+        if timeout_seconds > limits.CALL_SECONDS_MAX:
+            raise ValueError(f"timeout_seconds must be at most {limits.CALL_SECONDS_MAX}, got {timeout_seconds}")
         request = self._calls.encode_request(name, values)
         if not self._runner.running:
             raise NotRunningError("the gossiper is not running")

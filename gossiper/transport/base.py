@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from types import MappingProxyType
-from typing import Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from gossiper import limits
 from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
@@ -31,7 +31,7 @@ TRANSIENT_REASONS: Final = MappingProxyType(
 PRESERVED_REASONS: Final = frozenset({"too_large", "wrong_receiver"})
 
 #: A coroutine function that receives the request of a direct call, and returns the response.
-CallHandler = Callable[[bytes], Awaitable[bytes]]
+CallHandler = Callable[[bytes], Coroutine[Any, Any, bytes]]
 
 
 class Handler(Protocol):

@@ -38,7 +38,6 @@ from gossiper.transport.base import TRANSIENT_REASONS, CallHandler, Handler, Mes
 from gossiper.v1 import calls_pb2, gossip_pb2
 from peerkit.rpc.admission import get_peer_host
 from peerkit.rpc.channels import (
-    CONNECT_FAILURE_PREFIX,
     CONNECTION_AGE_OPTIONS,
     Channels,
     ListenError,
@@ -53,6 +52,7 @@ from peerkit.rpc.channels import (
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
 from peerkit.tls.notices import Notices
+from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512

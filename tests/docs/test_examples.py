@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import sys
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 import grpc.aio
 import httpx
 import pytest
-from example_programs import CLIENT, Programs, request_json
+from example_programs import CLIENT, EXAMPLES, Programs, request_json
 
 from antientropy import Channels, RepairConfig
 from gossiper import GossipConfig, Gossiper
@@ -81,7 +82,7 @@ async def is_call_served(endpoint: str, method: str, **credentials: Any) -> bool
 @pytest.mark.parametrize(
     ("command", "method"),
     [
-        ("-m uvicorn fastapi_workers:app --port {port}", "/shop.Counters/Count"),
+        ("-m uvicorn fastapi_workers:app --port {port}", "/gossiper.v1.CallService/Call"),
         ("inference_server.py", "/llm.Model/Generate"),
     ],
 )
@@ -127,6 +128,38 @@ def test_flask_workers_invalidate_each_others_caches(
     eventually(
         lambda: server.log.count("Booting worker") == 3 and is_price_on_both_workers("4"), "the worker is replaced"
     )
+
+
+def test_feature_flags_survive_the_kill_of_all_workers(
+    programs: Programs, eventually: Eventually, tmp_path: Path
+) -> None:
+    port = programs.port()
+    options = ("--preload", "--chdir", str(tmp_path), "--pythonpath", str(EXAMPLES), "--bind", f"127.0.0.1:{port}")
+    command = ("-m", "gunicorn", "--config", str(EXAMPLES / "gunicorn.conf.py"), *options, "feature_flags:app")
+    url, flags = f"http://127.0.0.1:{port}/flags", {"dark mode": True}
+    server = programs.start("two workers", *command, "--workers", "2")
+    eventually(lambda: request_json("PATCH", url, json=flags) == flags, "a worker has accepted the write")
+    eventually(lambda: all(request_json("GET", url) == flags for _ in range(20)), "both workers have it")
+    server.kill()
+    programs.start("one worker", *command)
+    eventually(lambda: request_json("GET", url) is not None, "the worker has started")
+    assert request_json("GET", url) == flags
+
+
+def test_rate_limit_holds_across_workers(programs: Programs, eventually: Eventually) -> None:
+    port = programs.port()
+    programs.start("gunicorn", "-m", "gunicorn", "--workers", "2", "--bind", f"127.0.0.1:{port}", "rate_limiter:app")
+
+    def is_limited_on_both_workers() -> bool:
+        url = f"http://127.0.0.1:{port}/reports/{uuid.uuid4()}"
+        try:
+            responses = [CLIENT.get(url) for _ in range(20)]
+        except httpx.TransportError:
+            return False
+        is_limited = [response.status_code for response in responses] == [200] + [429] * 19
+        return is_limited and len({response.json()["worker"] for response in responses}) == 2
+
+    eventually(is_limited_on_both_workers, "only the first request of a user is allowed")
 
 
 def test_worker_fleet_replaces_a_killed_leader(programs: Programs, eventually: Eventually, tmp_path: Path) -> None:

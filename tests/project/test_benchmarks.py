@@ -34,6 +34,16 @@ def run_benchmark(name: str, *arguments: str) -> dict[str, Any]:
     return result
 
 
+def test_shared_map_catches_up_with_few_bytes() -> None:
+    result = run_benchmark("shared_map", "--nodes=2", "--writes=1")
+    assert 0 < result["catch_up_bytes"] <= 20_000
+    assert result["spread"]["median_ms"] > 0
+
+
+def test_calls_are_compared_with_bare_grpc() -> None:
+    assert min(run_benchmark("calls", "--calls=5", "--repetitions=1")["ratios"].values()) > 0
+
+
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
     for mode in exchange.MODES:

@@ -42,6 +42,8 @@ class Options:
     """Whether to check leadership instead of the convergence of states."""
     schedules: bool = False
     """Whether to check the runs of a periodic job."""
+    map: bool = False
+    """Whether to check a shared map."""
     overload: bool = False
     """Whether to starve the members of CPU instead of injecting faults."""
     nodes: int | None = None
@@ -53,7 +55,7 @@ class Options:
         """Return the shell command that reproduces this run."""
         arguments = ["python", "-m", "tests.simulation", "--seed", str(self.seed)]
         arguments += ["--store"] * self.store + ["--schedules"] * self.schedules
-        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload
+        arguments += ["--leaders"] * self.leaders + ["--overload"] * self.overload + ["--map"] * self.map
         arguments += [] if self.nodes is None else ["--nodes", str(self.nodes)]
         return shlex.join([*arguments, "--seconds", f"{self.seconds:.17g}"])
 

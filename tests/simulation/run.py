@@ -14,6 +14,9 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
+import xxhash
+
+from gossiper.testing import run as run_virtual
 from gossiper.testing.virtual_loop import get_running_virtual_loop
 from tests.simulation.convergence import choose_core, wait_for_convergence
 from tests.simulation.faults import check_live_members_are_not_replaced, heal, inject_faults
@@ -23,6 +26,7 @@ from tests.simulation.observer import observe_engines
 from tests.simulation.options import LARGE_NODES, Options
 from tests.simulation.overload import run_overload_phases
 from tests.simulation.process import ProcessRunner
+from tests.simulation.shared_map import MapSimulation
 from tests.simulation.store.phases import run_store_phases
 from tests.simulation.store.world import StoreWorld
 from tests.simulation.violation import Violation
@@ -55,6 +59,8 @@ class SeedResult:
 
 def run_seed(options: Options) -> SeedResult:
     """Run one seed. The same options always produce the same result."""
+    if options.map:
+        return _run_map_seed(options)
     with (
         tempfile.TemporaryDirectory(prefix="simulation-") as directory,
         _disable_logging_and_fsync(),
@@ -82,6 +88,27 @@ def run_seed(options: Options) -> SeedResult:
             digest=world.digest,
             trace=tuple(world.trace),
         )
+
+
+def _run_map_seed(options: Options) -> SeedResult:
+    violation = None
+    with tempfile.TemporaryDirectory(prefix="simulation-") as directory, _disable_logging_and_fsync():
+        simulation = MapSimulation(options.seed, Path(directory))
+        try:
+            run_virtual(simulation.run(options.seconds))
+        except Violation as error:
+            violation = error
+        except Exception:  # noqa: BLE001 - any exception from the code under test is a finding for this seed
+            violation = Violation("internal_error", traceback.format_exc(limit=-8))
+    return SeedResult(
+        violation=violation,
+        nodes=len(simulation.machines),
+        counts=dict(simulation.counts),
+        measurements={},
+        messages=simulation.message_count,
+        digest=xxhash.xxh3_64_hexdigest("".join(simulation.trace).encode()),
+        trace=tuple(simulation.trace),
+    )
 
 
 async def _run_until_violation(world: World) -> None:

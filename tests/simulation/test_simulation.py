@@ -45,6 +45,11 @@ def assert_no_violation(options: Options) -> dict[str, int]:
     return result.counts
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_shared_map_converges_after_faults(seed: int) -> None:
+    assert_no_violation(Options(seed=seed, map=True))
+
+
 @pytest.mark.parametrize("seed", GOSSIP_SEEDS)
 def test_gossipers_converge_after_faults(seed: int) -> None:
     assert_no_violation(Options(seed=seed))

@@ -28,7 +28,7 @@ from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.persistence import MemberFiles
 from gossiper.testing import VirtualClock
 from gossiper.testing.virtual_loop import START_WALL_SECONDS
-from gossiper.transport.base import Handler
+from gossiper.transport.base import CallHandler, Handler
 from gossiper.transport.memory import MemoryTransport
 
 LOCAL_ENDPOINT = "10.0.0.1:7000"
@@ -261,6 +261,8 @@ def raise_no_thread(*_: object) -> None:
 class SilentTransport:
     """A transport whose peers accept every request and never reply."""
 
+    call_handler: CallHandler | None = None
+
     def __init__(self) -> None:
         self.handler: Handler | None = None
         self.sent: Counter[type[Request]] = Counter()
@@ -268,6 +270,9 @@ class SilentTransport:
         self.in_flight_peak = 0
         self.in_flight_peak_per_kind = 0
         self.is_broken = False
+
+    async def call(self, peer: str, request: bytes, timeout_seconds: float) -> bytes:
+        raise NotImplementedError
 
     async def start(self, handler: Handler) -> str:
         self.handler = handler

@@ -1,0 +1,335 @@
+"""Tests of the shared map. ``tests/simulation/shared_map.py`` combines its faults."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import subprocess
+import sys
+import time
+from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, RemoteError
+from gossiper.testing import BlockingCluster, MemoryCluster, run
+
+
+class Maps:
+    """Three members in virtual time, and the maps that a test has opened on them."""
+
+    def __init__(self, cluster: MemoryCluster, exit_stack: AsyncExitStack, path: Path) -> None:
+        self.cluster, self.members, self.path = cluster, cluster.nodes, path
+        self._exit_stack = exit_stack
+
+    async def open(self, member: int | AsyncGossiper, **options: Any) -> AsyncSharedMap:
+        gossiper = self.members[member] if isinstance(member, int) else member
+        return await self._exit_stack.enter_async_context(AsyncSharedMap(gossiper, "flags", **options))
+
+    def isolate(self, number: int) -> None:
+        self.cluster.partition(self.members[number], set(self.members) - {self.members[number]})
+
+
+def in_cluster(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    def run_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        async def scenario() -> None:
+            async with MemoryCluster() as cluster, AsyncExitStack() as exit_stack:
+                for _ in range(3):
+                    await cluster.start_node()
+                await cluster.converged()
+                arguments = Maps(cluster, exit_stack, tmp_path), monkeypatch
+                await test(*arguments[: len(inspect.signature(test).parameters)])
+
+        run(scenario())
+
+    return run_test
+
+
+async def expect_error(reason: str, work: Awaitable[object]) -> None:
+    with pytest.raises(MapError) as caught:
+        await work
+    assert caught.value.reason == reason
+
+
+@in_cluster
+async def test_any_key_and_value_is_pushed_within_milliseconds(maps: Maps) -> None:
+    a, b = await maps.open(0), await maps.open(1)
+    entries = {"": None, "\0ü\ud800": b"", "k" * 500: b"\xff" * 2**16, "list": [1, {"a": 0.5}], "off": False}
+    await a.update(entries)
+    await asyncio.sleep(0.01)
+    assert a == b == entries
+    await b.delete("")
+    await asyncio.sleep(0.01)
+    assert "" not in a
+
+
+@in_cluster
+async def test_changing_a_value_does_not_change_the_map(maps: Maps) -> None:
+    a, value = await maps.open(0), [1]
+    await a.set("key", value)
+    for copy in (value, a["key"], a.copy()["key"], *a.values()):
+        copy.append(2)
+    assert a["key"] == [1]
+
+
+@in_cluster
+async def test_write_wins_over_what_its_writer_saw_whatever_the_clocks(maps: Maps) -> None:
+    ahead, behind = await maps.open(0, clock=lambda: 4e9), await maps.open(1, clock=lambda: -5.0)
+    await ahead.set("key", "first")
+    await asyncio.sleep(0.01)
+    await behind.set("key", "second")
+    await asyncio.sleep(10)
+    assert ahead["key"] == behind["key"] == "second"
+
+
+@in_cluster
+async def test_sides_that_exceed_the_limit_together_converge(maps: Maps, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAP_KEYS_MAX", 2_001)
+    a, b = await maps.open(0, clock=lambda: 1.0), await maps.open(1, clock=lambda: 1.0)
+    maps.isolate(0)
+    await a.update({"tie": "a", **{f"a{number}": number for number in range(2_000)}})
+    await b.update({"tie": "b", **{f"b{number}": number for number in range(2_000)}})
+    await asyncio.sleep(30)
+    maps.cluster.heal()
+    await maps.cluster.converged()
+    await maps.cluster.wait_until(lambda: a == b and len(a) == 4_001, 10)
+    await expect_error("limit", a.set("new", 1))
+    await a.set("tie", "still writable")
+    assert len(await maps.open(2)) == 4_001
+
+
+@in_cluster
+async def test_write_beyond_a_limit_changes_nothing(maps: Maps, monkeypatch: pytest.MonkeyPatch) -> None:
+    a = await maps.open(0)
+    await expect_error("limit", a.update({"small": 1, "large": bytes(2**16 + 1)}))
+    await expect_error("limit", a.update({"small": 1, "k" * 501: 1}))
+    monkeypatch.setattr(limits, "MAP_BYTES_MAX", 100)
+    await expect_error("limit", a.update({"small": 1, "large": bytes(100)}))
+    with pytest.raises(TypeError):
+        await a.update({"small": 1, "tuple": (1,)})
+    assert not a
+
+
+@in_cluster
+async def test_members_that_agree_make_no_calls(maps: Maps) -> None:
+    opened = [await maps.open(number) for number in range(3)]
+    await opened[0].set("key", 1)
+    await asyncio.sleep(10)
+    before = [member.metrics.value("gossiper_calls_total", outcome="succeeded") for member in maps.members]
+    await asyncio.sleep(200)
+    assert [member.metrics.value("gossiper_calls_total", outcome="succeeded") for member in maps.members] == before
+    assert ('antientropy_map_entries{map="flags"}', 1) in maps.members[2].metrics.snapshot()
+
+
+@in_cluster
+async def test_constant_writes_do_not_postpone_a_repair(maps: Maps) -> None:
+    a, b = await maps.open(0), await maps.open(1)
+    maps.isolate(0)
+    await a.set("missed", 1)
+    await asyncio.sleep(30)
+    maps.cluster.heal()
+    await maps.cluster.converged()
+    for number in range(100):
+        await asyncio.gather(a.set("a", number), b.set("b", number), asyncio.sleep(0.1))
+    assert "missed" in b
+
+
+@in_cluster
+async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None:
+    await (await maps.open(0)).set("key", 1)
+    maps.isolate(0)
+    b = AsyncSharedMap(maps.members[1], "flags", path=maps.path)
+    for _ in range(2):  # The file that the first attempt has created is not a complete map either.
+        await expect_error("incomplete", b.start())
+    with pytest.raises(NotRunningError):
+        b.get("key")
+    maps.cluster.heal()
+    async with b:
+        assert b["key"] == 1
+
+
+@in_cluster
+async def test_complete_file_starts_without_the_members_that_are_down(maps: Maps) -> None:
+    await (await maps.open(0)).set("key", 1)
+    await (await maps.open(1, path=maps.path)).stop()
+    await asyncio.sleep(5)
+    await maps.cluster.kill(maps.members[0])
+    await expect_error("incomplete", maps.open(2))
+    assert await maps.open(2, path=maps.path) == {"key": 1}
+
+
+@in_cluster
+async def test_write_that_was_saved_but_not_pushed_reaches_the_others(maps: Maps) -> None:
+    a, _, remote = await maps.open(0, path=maps.path), await maps.open(1, path=maps.path), await maps.open(2)
+    maps.isolate(0)
+    await a.set("key", 1)
+    await maps.cluster.kill(maps.members[0])
+    await maps.cluster.wait_until(lambda: "key" in remote)
+    with pytest.raises(NotRunningError):
+        len(a)
+
+
+@in_cluster
+async def test_old_directory_does_not_bring_a_deleted_key_back(maps: Maps) -> None:
+    old, b = await maps.open(0, path=maps.path), await maps.open(1)
+    await old.set("key", 1)
+    await old.stop()
+    await b.delete("key")
+    returned = await maps.open(0, path=maps.path)
+    assert not returned
+    await asyncio.sleep(10)
+    assert not b
+
+
+@in_cluster
+async def test_damaged_file_is_an_error(maps: Maps) -> None:
+    a = await maps.open(0, path=maps.path)
+    await a.set("key", "intact")
+    await a.stop()
+    file = maps.path / "flags.sqlite3"
+    data = file.read_bytes()
+    for damaged in (data.replace(b"intact", b"broken"), data[: len(data) // 2], b"x" * len(data)):
+        file.write_bytes(damaged)
+        await expect_error("storage", maps.open(0, path=maps.path))
+    await expect_error("storage", maps.open(0, path=file))
+
+
+@in_cluster
+async def test_second_map_of_a_name_leaves_the_first_alone(maps: Maps) -> None:
+    await (await maps.open(0)).set("key", 1)
+    with pytest.raises(LifecycleError):
+        await maps.open(0)
+    assert await maps.open(1) == {"key": 1}
+
+
+@in_cluster
+async def test_malformed_requests_change_nothing(maps: Maps) -> None:
+    a = await maps.open(0)
+    for operation in ("push", "locate", "fetch"):
+        for argument in (b"", b"\xff" * 9, 7, None):
+            with pytest.raises(RemoteError):
+                await maps.members[1].call(maps.members[0].endpoint, f"map/flags/{operation}", argument)
+    assert not a
+
+
+@in_cluster
+async def test_changes_start_with_the_entries_and_end_with_the_map(maps: Maps) -> None:
+    a, b = await maps.open(0), await maps.open(1)
+    await b.set("old", 1)
+    received: list[MapChange] = []
+
+    def record_and_fail(change: MapChange) -> None:
+        received.append(change)
+        raise OSError
+
+    async def iterate() -> list[MapChange]:
+        return [change async for change in b.changes()]
+
+    b.on_change(record_and_fail)
+    task = asyncio.create_task(iterate())
+    await asyncio.sleep(1)
+    await a.set("new", None)
+    await a.delete("old")
+    await asyncio.sleep(1)
+    await b.stop()
+    assert await task == received == [("old", 1, False), ("new", None, False), ("old", None, True)]
+
+
+def test_blocking_map_is_a_mutable_mapping() -> None:
+    with BlockingCluster() as cluster, ExitStack() as exit_stack:
+        members = cluster.start_node(), cluster.start_node()
+        cluster.converged()
+        a, b = (SharedMap(member, "flags") for member in members)
+        received: list[MapChange] = []
+        b.on_change(received.append)
+        exit_stack.enter_context(a)
+        exit_stack.enter_context(b)
+        assert isinstance(a, MutableMapping)
+        changes = b.changes()
+        a["one"] = 1
+        assert next(changes) == ("one", 1, False)
+        a.update(two=2, three=3)
+        assert (a.pop("one"), a.setdefault("two", 0)) == (1, 2)
+        with pytest.raises(KeyError):
+            del a["one"]
+        cluster.wait_until(lambda: b == {"two": 2, "three": 3} and ("three", 3, False) in received)
+        b.clear()
+        cluster.wait_until(lambda: not a)
+
+
+# --- real processes ---
+
+PRELUDE = """
+import os, resource, signal, sys
+from antientropy import MapError, SharedMap
+from gossiper import GossipConfig, Gossiper, NotRunningError
+member = Gossiper(GossipConfig.local(seeds=tuple(sys.argv[2:])))
+member.start()
+flags = SharedMap(member, "flags", path=sys.argv[1] or None)
+flags.start()
+"""
+
+
+def run_worker(code: str, *arguments: object) -> None:
+    command = [sys.executable, "-c", PRELUDE + inspect.cleandoc(code), *map(str, arguments)]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
+    assert process.returncode == 0, process.stderr
+    assert "Traceback" not in process.stderr
+
+
+@pytest.mark.slow
+def test_returned_writes_survive_the_kill_of_all_workers(tmp_path: Path) -> None:
+    code = PRELUDE + "for n in range(100_000):\n    flags[key := f'{os.getpid()} {n}'] = n\n    print(key, flush=True)"
+    with ExitStack() as exit_stack:
+        workers = []
+        for _ in range(3):
+            worker = subprocess.Popen([sys.executable, "-c", code, tmp_path], stdout=subprocess.PIPE, text=True)
+            workers.append(exit_stack.enter_context(worker))
+            exit_stack.callback(worker.kill)
+        keys = [worker.stdout.readline().strip() for worker in workers if worker.stdout]
+        time.sleep(0.5)
+        for worker in workers:
+            worker.kill()
+        keys += [line.strip() for worker in workers for line in worker.stdout or ()]
+    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags", path=tmp_path) as flags:
+        assert flags.keys() >= set(keys)
+
+
+@pytest.mark.slow
+def test_full_disk_rejects_the_write_and_loses_nothing(tmp_path: Path) -> None:
+    code = """
+        flags["before"] = 1
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (40_000, -1))
+        try:
+            flags["large"] = bytes(60_000)
+        except MapError as error:
+            assert error.reason == "storage"
+        assert flags == {"before": 1}
+        resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))
+        flags["after"] = 2
+    """
+    run_worker(code, tmp_path)
+    run_worker('assert flags == {"before": 1, "after": 2}', tmp_path)
+
+
+@pytest.mark.slow
+def test_last_write_is_pushed_at_exit_and_a_forked_child_cannot_read() -> None:
+    code = """
+        if not os.fork():
+            try:
+                len(flags)
+            except NotRunningError:
+                os._exit(0)
+            os._exit(1)
+        assert os.wait()[1] == 0
+        flags["key"] += 1
+    """
+    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags") as flags:
+        flags["key"] = 1
+        run_worker(code, "", member.endpoint)
+        assert flags["key"] == 2
