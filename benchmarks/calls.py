@@ -43,7 +43,7 @@ async def open_peer(kind: str) -> AsyncIterator[tuple[str, Call]]:
             yield member.endpoint, lambda endpoint: member.call(endpoint, "echo", "user:42")
         return
     server = grpc.aio.server()
-    methods = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
+    methods: dict[str, Any] = {"Echo": grpc.unary_unary_rpc_method_handler(echo)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("bench", methods)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -25,7 +25,7 @@ import redis
 
 from antientropy import AsyncSharedMap, MapChange, SharedMap
 from benchmarks.common import Json, create_parser, format_table, print_result, report_skip
-from gossiper import GossipConfig, Gossiper
+from gossiper import Gossiper
 from gossiper.testing import MemoryCluster, run
 from gossiper_tools.kvstore.devcluster.children import reserve_port, wait_until
 
@@ -51,7 +51,7 @@ def measure_reads() -> Json:
             return False
 
         wait_until(is_up, "Redis has started", _WAIT_SECONDS)
-        flags = stack.enter_context(SharedMap(stack.enter_context(Gossiper(GossipConfig.local())), "flags"))
+        flags = stack.enter_context(SharedMap(stack.enter_context(Gossiper("bench", listen="127.0.0.1:0")), "flags"))
         names, result = {"flags": flags, "client": client}, {}
         for kind, value in VALUES.items():
             flags["key"] = value
@@ -76,7 +76,7 @@ def follow(seed: str, reports: Queue[float]) -> None:
     def report(_change: MapChange) -> None:
         reports.put(time.monotonic())
 
-    with Gossiper(GossipConfig.local(seeds=(seed,))) as member, SharedMap(member, "flags") as flags:
+    with Gossiper("bench", listen="127.0.0.1:0", seeds=[seed]) as member, SharedMap(member, "flags") as flags:
         flags.on_change(report)
         member.wait_stopped()
 
@@ -86,7 +86,7 @@ def measure_spread(nodes: int, writes: int) -> Json:
     context = multiprocessing.get_context("spawn")
     reports: Queue[float] = context.Queue()
     with ExitStack() as stack:
-        member = stack.enter_context(Gossiper(GossipConfig.local()))
+        member = stack.enter_context(Gossiper("bench", listen="127.0.0.1:0"))
         path = stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark-"))
         flags = stack.enter_context(SharedMap(member, "flags", path=path))
         flags["key"] = -1

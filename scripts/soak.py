@@ -3,8 +3,8 @@
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
 sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
 simulates N / 10 schedules of faults, N gossip clusters, N clusters with a periodic job, N / 4 clusters with leaders,
-N / 4 sharded stores and N / 20 overloaded clusters. It also checks that the memory use of real nodes stays constant
-over 50 * N requests.
+N / 4 shared maps, N / 4 sharded stores and N / 20 overloaded clusters. It also checks that the memory use of real nodes
+stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
 ``--first``. The exit status is 1 if anything was found.
@@ -24,7 +24,7 @@ SEEDS = 20_000
 #: The number of random messages to send to the listeners.
 FUZZ_INPUTS = 1_000_000
 #: The number of gossip simulations per simulation of each other kind.
-SEEDS_PER_MODE = {"--schedules": 1, "--leaders": 4, "--store": 4, "--overload": 20}
+SEEDS_PER_MODE = {"--schedules": 1, "--map": 4, "--leaders": 4, "--store": 4, "--overload": 20}
 #: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
 SEEDS_PER_SCHEDULE = 10
 #: The number of client requests per seed in the memory test, for a default total of one million.

@@ -22,7 +22,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,9 +38,11 @@ from antientropy.replica.indexed import in_thread
 from gossiper import (
     AsyncGossiper,
     CallError,
+    EndpointView,
     GossipError,
     LifecycleError,
     NotRunningError,
+    PublishError,
     Status,
     UnknownHandlerError,
     UnreachableError,
@@ -51,12 +53,21 @@ from peerkit.tasks import WorkerPool, shield_quietly
 logger = get_logger(__name__)
 T = TypeVar("T")
 
-#: The number of covered roots to remember. Forgetting them also corrects a pull that a hash collision has misled.
-_COVERED_ROOTS_MAX: Final = 64
+#: The number of covered roots to remember. Every round adds one, so a pull that a hash collision has misled is
+#: eventually forgotten and repeated.
+_COVERED_ROOTS_MAX: Final = 1_024
 #: The number of chunks that may wait for one peer. Beyond that, the oldest are left to repair.
 _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
+
+
+class _Description(NamedTuple):
+    """The state of a peer's copy."""
+
+    started_at: object
+    root: str
+    is_serving: bool
 
 
 class MapReplicator:
@@ -65,21 +76,27 @@ class MapReplicator:
     Args:
         gossiper: The member, which must be running.
         name: The name of the map.
+        path: The file of the map, if it has one.
         clock: A function that returns the current time in seconds since the epoch.
         on_change: A function that receives the keys that have changed, and an empty list when the map stops.
     """
 
     def __init__(
-        self, gossiper: AsyncGossiper, name: str, clock: Callable[[], float], on_change: Callable[[list[str]], None]
+        self,
+        gossiper: AsyncGossiper,
+        name: str,
+        path: Path | None,
+        clock: Callable[[], float],
+        on_change: Callable[[list[str]], None],
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        self.table: Final = MapTable(
-            lambda keys, chunks: self.loop.call_soon_threadsafe(self._handle_change, keys, chunks)
-        )
+        self.table: Final = MapTable(lambda *change: self.loop.call_soon_threadsafe(self._handle_change, *change))
         self.is_serving = False
         self.on_stop: Final = ExitStack()
         self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change
-        self._gossip_key = f"MAP_{token_of(name.encode()):016X}"
+        self._path = path
+        self._has_published = False
+        self._gossip_key = f"SHARED_MAP_{token_of(name.encode()):016X}"
         self._random = Random(gossiper.config.random_seed)  # noqa: S311 - only chooses peers and salts
         self._started_at = [gossiper.generation, self.loop.time()]
         """A value that tells this run of the map from a later one at the same endpoint."""
@@ -94,10 +111,10 @@ class MapReplicator:
 
     # --- lifecycle ---
 
-    async def start(self, path: Path | None, timeout_seconds: float) -> None:
+    async def start(self, timeout_seconds: float) -> None:
         """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
         # The file is queued first, so that no peer gets a reply from a copy that has not been loaded yet.
-        opening = self.loop.run_in_executor(self._worker, self.table.open, path)
+        opening = self.loop.run_in_executor(self._worker, self.table.open, self._path)
         try:
             self.add_handler("describe", self._describe)
             self.add_handler("push", self._receive)
@@ -137,8 +154,8 @@ class MapReplicator:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._sync_file()  # The writes in progress are ahead of this in the worker's queue.
         await asyncio.gather(*self._pushes, return_exceptions=True)
-        # A second map of the same name has failed to start without a root, and must leave the key of the first alone.
-        if self._covered_roots:
+        # A second map of the same name fails to start, and must leave the key of the first alone.
+        if self._has_published:
             with suppress(GossipError):
                 await self._gossiper.publish({self._gossip_key: None})
         self.on_stop.close()
@@ -173,8 +190,10 @@ class MapReplicator:
         await self._run(self.table.write, encoded, self._clock())
         self._count("writes", len(encoded))
 
-    def _handle_change(self, keys: list[str], chunks: list[bytes]) -> None:
+    def _handle_change(self, keys: list[str], root: str, chunks: list[bytes]) -> None:
         self._on_change(keys)
+        # Peers publish their roots late. Without the earlier ones, every write would make all members repair.
+        self._covered_roots.append(root)
         if not chunks:
             return
         # A member that has just opened the map has not been seen with its quiet key yet, so all members are called.
@@ -205,7 +224,8 @@ class MapReplicator:
 
     async def _receive(self, *chunks: bytes) -> None:
         await self._run(self.table.receive, chunks)
-        await self._sync_file()
+        if self._path is not None:
+            await self._sync_file()
 
     async def _sync_file(self) -> None:
         try:
@@ -222,8 +242,10 @@ class MapReplicator:
             await asyncio.sleep(self._gossiper.config.interval_seconds)
             try:
                 await self._sync_file()
-                await self._publish_root()
                 await self._repair()
+                await self._publish_root()
+            except PublishError as error:
+                self._warn("publish", f"other members cannot repair from this one: {error}")
             except Exception:
                 # Without rounds, the map would keep serving reads, but never catch up again.
                 logger.exception("internal_error map=%s", self._name)
@@ -236,7 +258,7 @@ class MapReplicator:
             return
         peer = self._random.choice(peers)
         try:
-            await self._pull(peer)
+            await self._pull(peer, await self._describe_peer(peer))
         except UnknownHandlerError:
             pass  # The member has just closed the map.
         except (GossipError, PeerMessageError) as error:
@@ -244,15 +266,12 @@ class MapReplicator:
             self._warn(("repair", peer), f"cannot repair with {peer}: {error}")
 
     async def _publish_root(self) -> None:
-        root = await self._run(self.table.compute_root)
+        root, self._has_published = self.table.root, True
         self._covered_roots.append(root)
         if self._get_published_root(self._gossiper.endpoint) != root:
-            try:
+            # An operator may have disabled gossip. The next round tries again.
+            with suppress(NotRunningError, LifecycleError):
                 await self._gossiper.publish({self._gossip_key: f"{self._name},{root}"})
-            except (NotRunningError, LifecycleError):
-                pass  # An operator may have disabled gossip. The next round tries again.
-            except GossipError as error:
-                self._warn("publish", f"other members cannot repair from this one: {error}")
 
     def _get_published_root(self, endpoint: str) -> str | None:
         view = self._gossiper.member(endpoint)
@@ -265,25 +284,24 @@ class MapReplicator:
 
     async def _describe(self) -> list[object]:
         is_serving = self.is_serving
-        return [self._started_at, await self._run(self.table.compute_root), is_serving]
+        return [self._started_at, await self._run(lambda: self.table.root), is_serving]
 
-    async def _fetch_description(self, peer: str) -> tuple[object, str, bool]:
+    async def _describe_peer(self, peer: str) -> _Description:
         match await self._call(peer, "describe"):
             case [started_at, str(root), bool(is_serving)]:
-                return started_at, root, is_serving
+                return _Description(started_at, root, is_serving)
         raise PeerMessageError("invalid description of a map")
 
-    async def _pull(self, peer: str) -> bool:
-        """Fetch all rows of ``peer`` that win over the local ones, and return whether it was serving the map."""
-        published_root = self._get_published_root(peer)
-        started_at, root, is_serving = await self._fetch_description(peer)
-        if root and root != await self._run(self.table.compute_root):
-            await self._fetch(peer, await self._locate(peer))
-            if (await self._fetch_description(peer))[0] != started_at:
-                raise PeerMessageError("it has restarted during the repair")
-            self._count("repairs", outcome="completed")
-        self._covered_roots.extend({root, published_root or root})
-        return is_serving
+    async def _pull(self, peer: str, description: _Description) -> None:
+        """Fetch the rows that ``peer`` had at the time of its ``description``, where they win over the local ones."""
+        if not description.root or description.root in self._covered_roots:
+            return
+        await self._fetch(peer, await self._locate(peer))
+        if (await self._describe_peer(peer)).started_at != description.started_at:
+            raise PeerMessageError("it has restarted during the repair")
+        # The root that the peer has published is not covered by this, because it may be that of an earlier run.
+        self._covered_roots.append(description.root)
+        self._count("repairs", outcome="completed")
 
     async def _locate(self, peer: str) -> NDArray[np.uint64]:
         """Return the ascending tokens at which ``peer`` has a row that may win."""
@@ -326,36 +344,53 @@ class MapReplicator:
     async def _try_to_join(self, *, was_complete: bool) -> list[str]:
         """Pull from every member that replies, and return the reasons why this one must not serve yet."""
         gossiper = self._gossiper
-        members = {view.endpoint for view in gossiper.members() if view.status not in {*GONE_STATUSES, Status.SHUTDOWN}}
-        errors: dict[str, Exception] = {}
-        # A seed that starts during a partition knows no members, although the other seeds may have the map.
-        for peers in (members, set(gossiper.info().seeds) - members):
-            if await self._pull_from_all(sorted(peers - {gossiper.endpoint}), errors):
-                return []
+        members = {view.endpoint for view in gossiper.members() if self._may_have_map(view)}
         problems = []
-        for peer, error in errors.items():
-            is_refused = isinstance(error, UnreachableError) and error.is_refused
-            if isinstance(error, UnknownHandlerError) or (is_refused and not self._has_uncovered_root(peer)):
-                continue
-            if was_complete and (is_refused or not gossiper.is_alive(peer)):
-                self._warn(("start", peer), f"starting from the file, without any newer writes of {peer}: {error}")
-            else:
-                problems.append(f"{peer} may have it ({error})")
+        # A seed that starts during a partition knows no members, although the other seeds may have the map.
+        for group in (members, set(gossiper.info().seeds) - members):
+            has_source, errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
+            if has_source:
+                return []
+            for peer, error in errors.items():
+                if self._must_wait_for(peer, error, was_complete=was_complete):
+                    problems.append(f"{peer} may have it ({error})")
         return problems
 
-    async def _pull_from_all(self, peers: list[str], errors: dict[str, Exception]) -> bool:
-        """Pull from ``peers``, add the failures to ``errors``, and return whether one of them was serving the map."""
+    def _may_have_map(self, view: EndpointView) -> bool:
+        # A member whose gossip is disabled has announced a shutdown too, but has not withdrawn its key.
+        if view.status == Status.SHUTDOWN:
+            return self._gossip_key in view.metadata
+        return view.status not in GONE_STATUSES
+
+    def _must_wait_for(self, peer: str, error: Exception, *, was_complete: bool) -> bool:
+        """Return True if ``peer``, from which a pull has failed with ``error``, keeps this member from serving."""
+        if isinstance(error, UnknownHandlerError):
+            return False
+        is_stopped = isinstance(error, UnreachableError) and error.is_refused
+        # A member that has crashed may still have the rows of its last root on disk.
+        if is_stopped and not self._has_uncovered_root(peer):
+            return False
+        # Otherwise one machine that stays off would keep the whole cluster from restarting.
+        if was_complete and (is_stopped or not self._gossiper.is_alive(peer)):
+            self._warn(("start", peer), f"starting from the file, without any newer writes of {peer}: {error}")
+            return False
+        return True
+
+    async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
+        """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
         # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
-        replies = await asyncio.gather(*map(self._fetch_description, peers), return_exceptions=True)
+        replies = await asyncio.gather(*map(self._describe_peer, peers), return_exceptions=True)
         has_source = False
+        errors: dict[str, Exception] = {}
         for peer, reply in zip(peers, replies, strict=True):
             try:
                 if isinstance(reply, BaseException):
                     raise reply
-                has_source |= await self._pull(peer)
+                await self._pull(peer, reply)
+                has_source |= reply.is_serving
             except (CallError, PeerMessageError) as error:
                 errors[peer] = error
-        return has_source
+        return has_source, errors
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

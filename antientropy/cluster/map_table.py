@@ -8,7 +8,7 @@ These invariants hold:
 3. A local write is saved before anybody can read it. If it cannot be saved, it has not happened.
 4. Limits on the size of the map apply only to local writes. Otherwise two sides of a partition might never converge.
 
-One worker thread calls all methods. Any thread may read ``values``.
+One worker thread calls all methods. Any thread may read ``values`` and ``root``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import reduce
 from itertools import groupby
+from operator import xor
 from pathlib import Path
 from typing import Any, Final
 
@@ -108,17 +110,19 @@ class MapTable:
     """The entries of a map on one member.
 
     Args:
-        on_change: A function that receives the keys that have changed, and the chunks to push if the write was local.
+        on_change: A function that receives the keys that have changed, the new ``root``, and the chunks to push if the
+            write was local.
 
     Attributes:
         values: The value of each key that is not deleted. Lists and dictionaries are a :class:`MutableValue`.
     """
 
-    def __init__(self, on_change: Callable[[list[str], list[bytes]], object]) -> None:
+    def __init__(self, on_change: Callable[[list[str], str, list[bytes]], object]) -> None:
         self.values: Final[dict[str, Any]] = {}
         self.store: Final = MemoryRowStore()
         self._replica = Replica(self.store, tree_depth=_TREE_DEPTH)
         self._on_change = on_change
+        self._digest = 0
         self._file: MapFile | None = None
         self._unsaved: dict[bytes, Row] = {}
         """The rows from peers that the file may lack."""
@@ -148,6 +152,7 @@ class MapTable:
 
     def write(self, entries: Mapping[bytes, bytes], now_seconds: float) -> None:
         """Save and apply a local write, or raise ``MapError`` and change nothing. An empty value deletes its key."""
+        self._load_new_rows()  # A write to a file that is known to be damaged would be lost at the next start.
         rows = []
         added_keys = added_bytes = 0
         for key, value in entries.items():
@@ -187,6 +192,12 @@ class MapTable:
 
     def sync_file(self) -> None:
         """Load what other processes have saved, and save what only peers have sent. This may raise ``MapError``."""
+        self._load_new_rows()
+        if self._file is not None and self._unsaved:
+            self._file.save(self._unsaved.values())
+            self._unsaved.clear()
+
+    def _load_new_rows(self) -> None:
         if self._file is None:
             return
         # A process may have been killed between saving a write and pushing it.
@@ -195,9 +206,6 @@ class MapTable:
         for row in rows:
             if self._unsaved.get(row.key) == row:
                 del self._unsaved[row.key]
-        if self._unsaved:
-            self._file.save(self._unsaved.values())
-            self._unsaved.clear()
 
     def _apply(self, rows: Iterable[Row], chunks: list[bytes]) -> dict[bytes, Row]:
         """Apply those ``rows`` that win, and return them by key."""
@@ -209,7 +217,9 @@ class MapTable:
         if not winners:
             return winners
         entries = [_decode_entry(row) for row in winners.values()]
+        replaced = [row for row in map(self.store.get, winners) if row is not None]
         self.store.apply(winners.values())
+        self._digest = reduce(xor, (int.from_bytes(row.digest) for row in (*replaced, *winners.values())), self._digest)
         changed_keys = []
         for row, (key, value) in zip(winners.values(), entries, strict=True):
             if not row.deleted:
@@ -218,15 +228,18 @@ class MapTable:
             elif key in self.values:
                 del self.values[key]
                 changed_keys.append(key)
-        self._on_change(changed_keys, chunks)
+        self._on_change(changed_keys, self.root, chunks)
         return winners
 
     # --- repair ---
 
-    def compute_root(self) -> str:
-        """Return the Merkle root in hexadecimal, or an empty string if there is neither a row nor a tombstone."""
-        root = self._replica.root(TokenRange.full())
-        return root.digest.hex() if root.count else ""
+    @property
+    def root(self) -> str:
+        """The XOR of all row digests in hexadecimal, or an empty string if there is neither a row nor a tombstone.
+
+        It is needed after every write, whereas the rest of the Merkle tree is updated only in batches or for a repair.
+        """
+        return f"{self._digest:032x}" if self._digest else ""
 
     def take_snapshot(self) -> ReplicaSnapshot:
         """Return a snapshot of the Merkle tree, which the caller must close."""

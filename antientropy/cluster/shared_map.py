@@ -142,10 +142,10 @@ class _MapBase(Mapping[str, Any]):
     async def _start(self, gossiper: AsyncGossiper, timeout_seconds: float) -> None:
         if self._replicator is not None:
             raise LifecycleError(f"the map {self._name!r} has already been started; create a new one")
-        replicator = self._replicator = MapReplicator(gossiper, self._name, self._clock, self._notify)
+        replicator = self._replicator = MapReplicator(gossiper, self._name, self._path, self._clock, self._notify)
         _replicators.add(replicator)
         try:
-            await replicator.start(self._path, timeout_seconds)
+            await replicator.start(timeout_seconds)
         except BaseException:
             await replicator.stop()
             self._replicator = None  # The start may be repeated.
@@ -292,6 +292,7 @@ class AsyncSharedMap(_MapBase):
         Raises:
             MapError: A member that may have the map did not deliver it in time, or the file cannot be used.
             LifecycleError: This map, or another one of the same name and gossiper, has already been started.
+            PublishError: The member's metadata has no room for the root of the map.
             NotRunningError: The gossiper is not running.
         """
         await self._start(self._gossiper, timeout_seconds)
@@ -418,11 +419,11 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         """
         self._gossiper.run_async(lambda member: self._start(member, timeout_seconds))
         atexit.register(self._stop_if_serving)
+        self._get_replicator().on_stop.callback(atexit.unregister, self._stop_if_serving)
         self._start_callbacks()
 
     def stop(self) -> None:
         """Finish pushing this member's writes, and close the map. This is idempotent."""
-        atexit.unregister(self._stop_if_serving)
         self._gossiper.run_async(lambda _: self._stop())
 
     def _stop_if_serving(self) -> None:
@@ -433,9 +434,28 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         self.update({key: value})
 
     def __delitem__(self, key: str) -> None:
-        if key not in self:
+        self.pop(key)
+
+    def pop(self, key: str, default: Any = _MISSING) -> Any:
+        """Read and delete an entry. Unlike the inherited method, this tolerates a concurrent deletion.
+
+        Args:
+            key: The key of the entry.
+            default: The value to return if there is no such entry.
+
+        Returns:
+            The value of the entry, or ``default``.
+
+        Raises:
+            KeyError: There is no such entry, and no ``default``.
+        """
+        value = self.get(key, _MISSING)
+        if value is not _MISSING:
+            self._gossiper.run_async(lambda _: self._delete(key))
+            return value
+        if default is _MISSING:
             raise KeyError(key)
-        self._gossiper.run_async(lambda _: self._delete(key))
+        return default
 
     def update(self, entries: Any = (), /, **more_entries: Any) -> None:
         """Write all entries or none, as :meth:`AsyncSharedMap.update` does.

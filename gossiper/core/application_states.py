@@ -68,7 +68,7 @@ MANAGED_KEYS: Final = frozenset(
 )
 
 #: The prefix of the keys that hold ``name,root`` for each shared map. They are quiet, as every write changes a root.
-MAP_KEY_PREFIX: Final = "MAP_"
+MAP_KEY_PREFIX: Final = "SHARED_MAP_"
 
 #: The syntax of an application's keys, for error messages.
 KEY_SYNTAX: Final = f"a lowercase letter followed by letters, digits or ._:/-, and at most {KEY_BYTES_MAX} bytes"

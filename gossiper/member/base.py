@@ -399,7 +399,7 @@ class GossiperBase:
 
         A coroutine function runs in a task on the event loop on which an ``AsyncGossiper`` was started, or on one in a
         separate thread for a ``Gossiper``. It is cancelled at the caller's deadline. Any other function runs in a
-        thread. Up to 128 calls run concurrently, and none of them can delay gossip.
+        thread. Up to 64 calls of it run concurrently, and none of them can delay gossip.
 
         Args:
             name: The name of the handler, 1 to 128 bytes.

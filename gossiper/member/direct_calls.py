@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -50,7 +51,7 @@ _OUTCOME_LABELS: Final = {
     CallTimeoutError: "timeout",
     UnreachableError: "unreachable",
 }
-#: The threads of the blocking handlers of all members in this process. ``HANDLERS_RUNNING_MAX`` bounds their number.
+#: The threads of the blocking handlers of all members in this process. ``CALLS_PER_HANDLER_MAX`` bounds their number.
 _POOL: Final = DaemonPool("gossiper handler")
 
 
@@ -84,7 +85,7 @@ class DirectCalls:
         self.get_handler_loop = get_handler_loop
         self._runner = runner
         self._handlers: dict[str, Callable[..., object]] = {}
-        self._running_count = 0
+        self._running_counts: Counter[str] = Counter()
 
     def add_handler(self, name: str, function: Callable[..., object]) -> None:
         """Register a handler. This is thread-safe."""
@@ -136,8 +137,8 @@ class DirectCalls:
             raise CallTimeoutError(endpoint, f"{endpoint} did not reply within {timeout_seconds:.3g} s")
         if reason == "overloaded":
             raise OverloadedError(endpoint, detail)
-        is_refused = reason in {CONNECTION_REFUSED, UNTRUSTED}
-        may_have_run = not is_refused and reason != NOT_CONNECTED
+        is_refused = reason == CONNECTION_REFUSED
+        may_have_run = reason not in {CONNECTION_REFUSED, NOT_CONNECTED, UNTRUSTED}
         raise UnreachableError(endpoint, detail, may_have_run=may_have_run, is_refused=is_refused)
 
     # -- serving -----------------------------------------------------------------------------------------------------
@@ -162,23 +163,22 @@ class DirectCalls:
         if (handler := self._handlers.get(request.handler)) is None:
             detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
             return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail)
-        if self._running_count >= limits.HANDLERS_RUNNING_MAX:
-            detail = f"is already handling {self._running_count} calls"
+        # Each handler has its own limit, so that a slow one cannot lock out the others.
+        counts, name = self._running_counts, request.handler
+        if counts[name] >= limits.CALLS_PER_HANDLER_MAX:
+            detail = f"is already handling {counts[name]} calls of {name!r}"
             return CallResponse(outcome=CallResponse.OUTCOME_OVERLOADED, detail=detail)
         if inspect.iscoroutinefunction(handler):
-            self._running_count += 1
+            counts[name] += 1
             try:
                 return await run_on_loop(self.get_handler_loop(), _run_async_handler(handler, request))
             finally:
-                self._running_count -= 1
+                counts[name] -= 1
         # A thread cannot be cancelled, so it counts until it returns, even after the caller has given up.
         future = asyncio.get_running_loop().run_in_executor(_POOL, _run_blocking_handler, handler, request)
-        self._running_count += 1
-        future.add_done_callback(self._finish_blocking_handler)
+        counts[name] += 1
+        future.add_done_callback(lambda _: counts.subtract([name]))
         return await shield_quietly(future)
-
-    def _finish_blocking_handler(self, _future: object) -> None:
-        self._running_count -= 1
 
 
 def _run_blocking_handler(handler: Callable[..., object], request: CallRequest) -> CallResponse:

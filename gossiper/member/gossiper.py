@@ -38,7 +38,14 @@ from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import DirectCalls
 from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
 from gossiper.member.peer_views import collect_opinions
-from gossiper.member.protocol_loop import ProtocolLoop, check_not_forked, get_handler_loop, is_forked, wait_on_loop
+from gossiper.member.protocol_loop import (
+    ProtocolLoop,
+    check_not_forked,
+    check_not_in_async_handler,
+    get_handler_loop,
+    is_forked,
+    wait_on_loop,
+)
 from gossiper.member.reports import LeaveReport
 from gossiper.member.runner import Clock, ProtocolRunner, system_clock
 from gossiper.member.runs import Run, Tenure
@@ -686,6 +693,7 @@ def _make_blocking(
 
     @functools.wraps(method)
     def call(self: Gossiper, /, *args: P.args, **options: P.kwargs) -> T:
+        check_not_in_async_handler()
         return self._loop.wait(method, self._member, *args, **options)
 
     return call

@@ -224,6 +224,13 @@ def get_handler_loop() -> asyncio.AbstractEventLoop:
     return _handler_loops[os.getpid()]
 
 
+def check_not_in_async_handler() -> None:
+    """Raise ``LifecycleError`` in an async handler, which by waiting would stall all others, even one that it calls."""
+    loop = get_running_loop_or_none()
+    if loop is not None and loop is _handler_loops.get(os.getpid()):
+        raise LifecycleError("an async handler of a Gossiper must not call its blocking methods; use a plain function")
+
+
 def _get_protocol_loop() -> asyncio.AbstractEventLoop:
     check_not_forked()
     if (running_loop := _loops.get(os.getpid())) is not None:

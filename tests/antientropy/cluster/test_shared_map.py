@@ -153,6 +153,14 @@ async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None
 
 
 @in_cluster
+async def test_map_is_fetched_from_a_member_whose_gossip_is_disabled(maps: Maps) -> None:
+    await (await maps.open(1)).set("key", 1)
+    await asyncio.sleep(5)
+    await maps.members[1].disable_gossip()
+    assert await maps.open(2) == {"key": 1}
+
+
+@in_cluster
 async def test_complete_file_starts_without_the_members_that_are_down(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
     await (await maps.open(1, path=maps.path)).stop()

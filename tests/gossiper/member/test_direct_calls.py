@@ -216,7 +216,7 @@ def test_call_needs_the_credentials_and_the_cluster(pair: tuple[Gossiper, Gossip
 def test_blocked_handlers_overload_the_member_but_not_gossip(
     pair: tuple[Gossiper, Gossiper], eventually: Callable[..., None], monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
-    monkeypatch.setattr(limits, "HANDLERS_RUNNING_MAX", 1)
+    monkeypatch.setattr(limits, "CALLS_PER_HANDLER_MAX", 1)
     client, server = pair
     entered, release = threading.Event(), threading.Event()
 
@@ -233,13 +233,14 @@ def test_blocked_handlers_overload_the_member_but_not_gossip(
             blocked = pool.submit(client.call, server.endpoint, "block", timeout_seconds=60)
             assert entered.wait(30)
             with pytest.raises(OverloadedError):
-                client.call(server.endpoint, "echo", 1)
+                client.call(server.endpoint, "block")
+            assert client.call(server.endpoint, "echo", 1) == 1
             server.publish({"color": "blue"})
             eventually(lambda: client.members(where={"color": "blue"}), "gossip continues")
         finally:
             release.set()
         assert blocked.result() is None
-    assert client.call(server.endpoint, "echo", 1) == 1
+    assert client.call(server.endpoint, "block") is None
 
 
 def test_run_async_refuses_to_wait_for_itself(pair: tuple[Gossiper, Gossiper]) -> None:
@@ -247,6 +248,8 @@ def test_run_async_refuses_to_wait_for_itself(pair: tuple[Gossiper, Gossiper]) -
 
     async def nest(member: AsyncGossiper) -> None:
         assert await member.call(server.endpoint, "echo", 1) == 1
+        with pytest.raises(LifecycleError):
+            client.call(server.endpoint, "echo", 1)
         client.run_async(nest)
 
     with pytest.raises(LifecycleError):
