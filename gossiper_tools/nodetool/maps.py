@@ -72,6 +72,7 @@ def setentry(options: Options, *, name: str, key: str, value: str, is_base64: bo
     """Set one entry of a shared map.
 
     VALUE is JSON. A live member that has the map NAME writes it, and saves it first if it has a directory.
+    Put -- before a KEY or VALUE that starts with a dash, such as a negative number.
     """
     parsed_value = _parse_value(value, is_base64=is_base64)
     with connect(options) as node:

@@ -40,6 +40,9 @@ def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Cal
         assert (flags["color"], flags["logo"]) == (["blue"], b"\xff\0")
         assert nodetool("getentry", "flags", "color") == (0, '["blue"]')
         assert nodetool("getentry", "flags", "logo") == (0, "base64:/wA=")
+        assert nodetool("setentry", "flags", "offset", "--", "-1") == (0, "")
+        assert json.loads(nodetool("getentry", "flags", "offset", "--output", "json")[1])["value"] == -1
+        assert json.loads(nodetool("getentry", "flags", "logo", "--output", "json")[1])["base64"] == "/wA="
         assert nodetool("deleteentry", "flags", "color") == (0, "")
         assert nodetool("getentry", "flags", "color") == (2, "")
         assert nodetool("maps", "missing") == (2, "")
