@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossiper_tools.nodetool.connection import NodeClient
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from peerkit.values import decode_value, encode_value
+
+if TYPE_CHECKING:
+    from gossiper_tools.nodetool.connection import NodeClient
 
 
 def _call_map(node: NodeClient, name: str, operation: str, *values: object) -> Any:
