@@ -307,8 +307,9 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         holders: dict[str, list[str]] = {}
         for view in self._node.members(alive=True):
             for key, value in view.metadata.items():
-                if key.startswith(MAP_KEY_PREFIX):
-                    holders.setdefault(value.partition(",")[0], []).append(view.endpoint)
+                name = value.partition(",")[0]
+                if key.startswith(MAP_KEY_PREFIX) and name:
+                    holders.setdefault(name, []).append(view.endpoint)
         return holders
 
     @_rpc

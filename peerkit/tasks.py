@@ -72,6 +72,15 @@ async def shield_quietly(future: asyncio.Future[T]) -> T:
     return future.result()
 
 
+def must_propagate(error: BaseException) -> bool:
+    """Return True if ``error`` is meant for the current task or program, rather than a failure of the code it ran."""
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    is_ctrl_c = isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+    return is_ctrl_c or isinstance(error, GeneratorExit)
+
+
 async def run_to_completion(step: Awaitable[object]) -> None:
     """Run a short step to completion, deferring any cancellation until it has finished.
 

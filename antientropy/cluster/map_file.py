@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from antientropy.core.rows import Row
@@ -20,7 +21,8 @@ _LOCK_TIMEOUT_SECONDS: Final = 10.0
 _VERSION_BYTES: Final = 8
 # A rank is the version followed by the digest, so ranks compare as rows do. An empty value is a tombstone.
 _CREATE: Final = """
-    CREATE TABLE IF NOT EXISTS entries (
+    CREATE TABLE cluster (name TEXT NOT NULL);
+    CREATE TABLE entries (
         sequence INTEGER PRIMARY KEY AUTOINCREMENT, key BLOB NOT NULL UNIQUE, rank BLOB NOT NULL, value BLOB NOT NULL
     )
 """
@@ -38,6 +40,18 @@ def _compute_rank(row: Row) -> bytes:
     return row.version.to_bytes(_VERSION_BYTES, "big") + row.digest
 
 
+def _create_file(path: Path, cluster_name: str) -> None:
+    """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=path.parent) as directory:
+        draft = Path(directory, path.name)
+        with closing(sqlite3.connect(draft)) as connection, connection:
+            connection.executescript(_CREATE)
+            connection.execute("INSERT INTO cluster VALUES (?)", [cluster_name])
+        with suppress(FileExistsError):
+            path.hardlink_to(draft)
+
+
 class MapFile:
     """One process's connection to the file of a map, which is created if necessary. All methods raise ``MapError``.
 
@@ -45,26 +59,30 @@ class MapFile:
         was_complete: Whether a member has ever saved the whole map here, and not just the first part of a copy.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, cluster_name: str) -> None:
         self._path = path
         self._last_sequence = 0
         with self._translate_errors("open"):
-            path.parent.mkdir(parents=True, exist_ok=True)
+            if not path.exists():
+                _create_file(path, cluster_name)
             self._connection = sqlite3.connect(
                 path, _LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False
             )
             try:
-                self.was_complete = self._prepare()
+                self.was_complete = self._prepare(cluster_name)
             except BaseException:
                 self._connection.close()
                 raise
 
-    def _prepare(self) -> bool:
+    def _prepare(self, cluster_name: str) -> bool:
         self._connection.execute("PRAGMA synchronous = EXTRA")
         ((verdict,),) = self._connection.execute("PRAGMA integrity_check(1)")
         if verdict != "ok":
             raise self._describe_damage(verdict)
-        self._connection.execute(_CREATE)
+        if not self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'cluster'").fetchall():
+            raise self._describe_damage("it is empty, or is not the file of a map")
+        if not self._connection.execute("SELECT 1 FROM cluster WHERE name = ?", [cluster_name]).fetchall():
+            raise MapError("storage", f"{self._path} does not belong to the cluster {cluster_name!r}; use another path")
         ((user_version,),) = self._connection.execute("PRAGMA user_version")
         return bool(user_version)
 

@@ -114,12 +114,16 @@ class MapReplicator:
     async def start(self, timeout_seconds: float) -> None:
         """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
         # The file is queued first, so that no peer gets a reply from a copy that has not been loaded yet.
-        opening = self.loop.run_in_executor(self._worker, self.table.open, self._path)
+        opening = self.loop.run_in_executor(
+            self._worker, self.table.open, self._path, self._gossiper.config.cluster_name
+        )
         try:
             self.add_handler("describe", self._describe)
             self.add_handler("push", self._receive)
             self.add_handler("locate", partial(self._run, self.table.locate))
             self.add_handler("fetch", partial(self._run, self.table.fetch))
+        except LifecycleError:
+            raise LifecycleError(f"this member already has the map {self._name!r} open; share that object") from None
         finally:
             was_complete = await opening
         await self._join(timeout_seconds, was_complete=was_complete)
@@ -156,8 +160,10 @@ class MapReplicator:
         await asyncio.gather(*self._pushes, return_exceptions=True)
         # A second map of the same name fails to start, and must leave the key of the first alone.
         if self._has_published:
+            # Saved rows outlast the map, so their root stays without the name. Nobody may start empty because of them.
+            last_value = None if self._path is None else f",{self.table.root}"
             with suppress(GossipError):
-                await self._gossiper.publish({self._gossip_key: None})
+                await self._gossiper.publish({self._gossip_key: last_value})
         self.on_stop.close()
         await in_thread(self._worker, self.table.close)
         self._worker.shutdown(wait=False)
@@ -251,9 +257,8 @@ class MapReplicator:
                 logger.exception("internal_error map=%s", self._name)
 
     async def _repair(self) -> None:
-        peers = [
-            view.endpoint for view in self._gossiper.members(alive=True) if self._has_uncovered_root(view.endpoint)
-        ]
+        holders = [view for view in self._gossiper.members(alive=True) if self._has_open_map(view)]
+        peers = [view.endpoint for view in holders if self._has_uncovered_root(view.endpoint)]
         if not peers:
             return
         peer = self._random.choice(peers)
@@ -268,18 +273,18 @@ class MapReplicator:
     async def _publish_root(self) -> None:
         root, self._has_published = self.table.root, True
         self._covered_roots.append(root)
-        if self._get_published_root(self._gossiper.endpoint) != root:
+        view = self._gossiper.member(self._gossiper.endpoint)
+        if view is None or view.get(self._gossip_key) != f"{self._name},{root}":
             # An operator may have disabled gossip. The next round tries again.
             with suppress(NotRunningError, LifecycleError):
                 await self._gossiper.publish({self._gossip_key: f"{self._name},{root}"})
 
-    def _get_published_root(self, endpoint: str) -> str | None:
-        view = self._gossiper.member(endpoint)
-        value = None if view is None else view.get(self._gossip_key)
-        return None if value is None else value.rpartition(",")[2]
+    def _has_open_map(self, view: EndpointView) -> bool:
+        return view.metadata.get(self._gossip_key, "").startswith(self._name)
 
     def _has_uncovered_root(self, endpoint: str) -> bool:
-        root = self._get_published_root(endpoint)
+        view = self._gossiper.member(endpoint)
+        root = "" if view is None else view.metadata.get(self._gossip_key, "").rpartition(",")[2]
         return bool(root) and root not in self._covered_roots
 
     async def _describe(self) -> list[object]:
@@ -329,7 +334,8 @@ class MapReplicator:
     # --- starting ---
 
     async def _join(self, timeout_seconds: float, *, was_complete: bool) -> None:
-        problems = ["the copy has not finished"]
+        peers = [view.endpoint for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
+        problems = [f"the first attempt to ask {', '.join([*peers, 'the seeds'])} has not finished"]
         try:
             async with asyncio.timeout(timeout_seconds):
                 while problems := await self._try_to_join(was_complete=was_complete):  # noqa: ASYNC110 - retries
@@ -344,10 +350,12 @@ class MapReplicator:
     async def _try_to_join(self, *, was_complete: bool) -> list[str]:
         """Pull from every member that replies, and return the reasons why this one must not serve yet."""
         gossiper = self._gossiper
-        members = {view.endpoint for view in gossiper.members() if self._may_have_map(view)}
+        views = [view for view in gossiper.members() if view.status not in GONE_STATUSES]
+        running = {view.endpoint for view in views if view.status != Status.SHUTDOWN}
+        holders = {view.endpoint for view in views if self._gossip_key in view.metadata}
         problems = []
         # A seed that starts during a partition knows no members, although the other seeds may have the map.
-        for group in (members, set(gossiper.info().seeds) - members):
+        for group in (running, holders.union(gossiper.info().seeds) - running):
             has_source, errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
             if has_source:
                 return []
@@ -356,18 +364,12 @@ class MapReplicator:
                     problems.append(f"{peer} may have it ({error})")
         return problems
 
-    def _may_have_map(self, view: EndpointView) -> bool:
-        # A member whose gossip is disabled has announced a shutdown too, but has not withdrawn its key.
-        if view.status == Status.SHUTDOWN:
-            return self._gossip_key in view.metadata
-        return view.status not in GONE_STATUSES
-
     def _must_wait_for(self, peer: str, error: Exception, *, was_complete: bool) -> bool:
         """Return True if ``peer``, from which a pull has failed with ``error``, keeps this member from serving."""
-        if isinstance(error, UnknownHandlerError):
-            return False
-        is_stopped = isinstance(error, UnreachableError) and error.is_refused
-        # A member that has crashed may still have the rows of its last root on disk.
+        is_stopped = isinstance(error, UnknownHandlerError) or (
+            isinstance(error, UnreachableError) and error.is_refused
+        )
+        # A member that does not run the map may still have the rows of its last root on disk.
         if is_stopped and not self._has_uncovered_root(peer):
             return False
         # Otherwise one machine that stays off would keep the whole cluster from restarting.

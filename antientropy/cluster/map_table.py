@@ -127,12 +127,12 @@ class MapTable:
         self._unsaved: dict[bytes, Row] = {}
         """The rows from peers that the file may lack."""
 
-    def open(self, path: Path | None) -> bool:
+    def open(self, path: Path | None, cluster_name: str) -> bool:
         """Load the file, if there is one, and return whether it has a map that was once complete."""
         self._replica.open()
         if path is None:
             return False
-        self._file = MapFile(path)
+        self._file = MapFile(path, cluster_name)
         self.sync_file()
         return self._file.was_complete
 

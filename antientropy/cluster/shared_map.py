@@ -25,6 +25,7 @@ from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
+from peerkit.tasks import must_propagate
 from peerkit.values import decode_value
 
 logger = get_logger(__name__)
@@ -361,7 +362,9 @@ class AsyncSharedMap(_MapBase):
             try:
                 if inspect.isawaitable(result := callback(change)):
                     await result
-            except Exception:
+            except BaseException as error:
+                if must_propagate(error):
+                    raise
                 logger.exception("a callback of the map %s failed", self._name)
 
 
@@ -496,5 +499,5 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         for change in self._watch():
             try:
                 callback(change)
-            except Exception:
+            except BaseException:
                 logger.exception("a callback of the map %s failed", self._name)

@@ -68,6 +68,7 @@ MANAGED_KEYS: Final = frozenset(
 )
 
 #: The prefix of the keys that hold ``name,root`` for each shared map. They are quiet, as every write changes a root.
+#: The name is empty if the map is closed, but its rows are still on the member's disk.
 MAP_KEY_PREFIX: Final = "SHARED_MAP_"
 
 #: The syntax of an application's keys, for error messages.

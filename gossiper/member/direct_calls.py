@@ -38,7 +38,7 @@ from gossiper.member.protocol_loop import run_on_loop
 from gossiper.member.runner import ProtocolRunner
 from gossiper.v1.calls_pb2 import CallRequest, CallResponse
 from peerkit.logs import get_logger
-from peerkit.tasks import DaemonPool, shield_quietly
+from peerkit.tasks import DaemonPool, must_propagate, shield_quietly
 from peerkit.values import TAG_BYTES, decode_value, encode_value
 
 logger = get_logger(__name__)
@@ -191,8 +191,8 @@ def _run_blocking_handler(handler: Callable[..., object], request: CallRequest) 
 async def _run_async_handler(handler: Callable[..., Any], request: CallRequest) -> CallResponse:
     try:
         return _describe_result(await handler(*map(decode_value, request.arguments)))
-    except (Exception, SystemExit, asyncio.CancelledError) as error:
-        if (task := asyncio.current_task()) is not None and task.cancelling():
+    except BaseException as error:
+        if must_propagate(error):
             raise
         return _describe_exception(error)
 

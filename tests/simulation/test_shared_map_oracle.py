@@ -35,7 +35,7 @@ DEFECTS = {
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_defect_is_found(defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*DEFECTS[defect])
-    results = (run_seed(Options(seed=seed, map=True)) for seed in range(100))
+    results = (run_seed(Options(seed=seed, map=True)) for seed in range(60))
     violation = next((result.violation for result in results if result.violation), None)
     assert violation is not None
     assert violation.invariant != "internal_error", violation

@@ -161,6 +161,25 @@ async def test_map_is_fetched_from_a_member_whose_gossip_is_disabled(maps: Maps)
 
 
 @in_cluster
+async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps: Maps) -> None:
+    a = await maps.open(0, path=maps.path)
+    await a.set("key", 1)
+    await a.stop()
+    await asyncio.sleep(5)
+    await expect_error("incomplete", maps.open(1))
+    await maps.cluster.stop(maps.members[0])
+    await expect_error("incomplete", maps.open(1))
+    assert await maps.open(2, path=maps.path) == await maps.open(1) == {"key": 1}
+
+
+@in_cluster
+async def test_file_of_another_cluster_is_rejected(maps: Maps) -> None:
+    await maps.open(0, path=maps.path)
+    async with MemoryCluster(cluster_name="other") as other:
+        await expect_error("storage", maps.open(await other.start_node(), path=maps.path))
+
+
+@in_cluster
 async def test_complete_file_starts_without_the_members_that_are_down(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
     await (await maps.open(1, path=maps.path)).stop()
@@ -200,7 +219,7 @@ async def test_damaged_file_is_an_error(maps: Maps) -> None:
     await a.stop()
     file = maps.path / "flags.sqlite3"
     data = file.read_bytes()
-    for damaged in (data.replace(b"intact", b"broken"), data[: len(data) // 2], b"x" * len(data)):
+    for damaged in (data.replace(b"intact", b"broken"), data[: len(data) // 2], b"x" * len(data), b""):
         file.write_bytes(damaged)
         await expect_error("storage", maps.open(0, path=maps.path))
     await expect_error("storage", maps.open(0, path=file))
@@ -232,7 +251,7 @@ async def test_changes_start_with_the_entries_and_end_with_the_map(maps: Maps) -
 
     def record_and_fail(change: MapChange) -> None:
         received.append(change)
-        raise OSError
+        raise [OSError, asyncio.CancelledError, SystemExit][len(received) - 1]
 
     async def iterate() -> list[MapChange]:
         return [change async for change in b.changes()]

@@ -101,7 +101,7 @@ def test_remote_error_has_the_type_and_the_text_of_the_exception() -> None:
 def test_blocking_handler_counts_as_running_after_its_caller_has_given_up(
     monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
 ) -> None:
-    monkeypatch.setattr(limits, "HANDLERS_RUNNING_MAX", 1)
+    monkeypatch.setattr(limits, "CALLS_PER_HANDLER_MAX", 1)
     release = threading.Event()
     with Gossiper(GossipConfig.local()) as member:
         member.handler("block")(lambda: release.wait(60))
