@@ -348,7 +348,7 @@ class AsyncGossiper(GossiperBase):
         """
         self._jobs.add_callback(callback)
 
-    async def call(self, endpoint: str, name: str, /, *values: Any, timeout_seconds: float = 5.0) -> Any:
+    async def call(self, endpoint: str, name: str, *values: Any, timeout_seconds: float = 5.0) -> Any:
         """Call a :meth:`handler` of one member, which may be this one. The call is never repeated.
 
         Args:
@@ -373,7 +373,6 @@ class AsyncGossiper(GossiperBase):
         self,
         key: str,
         name: str,
-        /,
         *values: Any,
         where: Mapping[str, str] | None = None,
         serving: bool | None = None,
@@ -417,7 +416,6 @@ class AsyncGossiper(GossiperBase):
     async def call_all(
         self,
         name: str,
-        /,
         *values: Any,
         where: Mapping[str, str] | None = None,
         serving: bool | None = None,
@@ -891,6 +889,8 @@ class Gossiper(GossiperBase):
         Raises:
             LifecycleError: The caller is an async handler of a ``Gossiper``, which would wait for itself.
         """
+        if not callable(function):
+            arguments.reject_type("function", function, "a coroutine function")
         return wait_on_loop(get_handler_loop(), function(self._member))
 
     def _stop_at_exit(self, owner_pid: int) -> None:

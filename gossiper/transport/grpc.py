@@ -197,7 +197,7 @@ class GrpcTransport:
             channels_max=channels_max,
             get_aliases=get_aliases,
             min_reconnect_backoff_ms=_CALL_CONNECT_MS,
-            enable_channelz=0,
+            **_CHANNEL_OPTIONS,
         )
         self.call_handler: CallHandler | None = None
         self.cut_off = False

@@ -161,6 +161,9 @@ async def test_call_all_has_a_result_or_an_error_for_each(
     results = await a.call_all("who", where={"kind": "web"})
     assert isinstance(results.pop(c.endpoint), UnknownHandlerError)
     assert results == {b.endpoint: b.endpoint}
+    a.set_health(serving=False)
+    assert await a.call_all("who", serving=False) == {a.endpoint: a.endpoint}
+    assert await a.call_owner(find_key(a, b.endpoint), "who", serving=False) == a.endpoint
 
 
 def test_call_all_bounds_its_concurrency(monkeypatch: pytest.MonkeyPatch) -> None:
