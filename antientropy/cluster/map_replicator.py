@@ -8,8 +8,9 @@ These rules hold:
    covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
 3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
    The pull still gets every row that the peer had when it started, or a newer one.
-4. A member serves once it has pulled from a member that serves, or has ruled out that any other has rows that it lacks.
-   Only a member whose file has a complete map does not wait for members that are down.
+4. A member serves once it has pulled from a member that serves. Without one, every peer must have replied, and every
+   root that this member has seen since its start must be covered, even if its owner has stopped or restarted since.
+   Only a member whose file has a complete map does not wait for members that are down or have closed the map.
 """
 
 from __future__ import annotations
@@ -102,6 +103,8 @@ class MapReplicator:
         """A value that tells this run of the map from a later one at the same endpoint."""
         self._worker = WorkerPool(1, f"antientropy map {name}")
         self._covered_roots = deque[str](maxlen=_COVERED_ROOTS_MAX)
+        self._expected_roots: dict[str, str] = {}
+        """The last root with rows that each peer has shown during the start. See rule 4."""
         self._queues: dict[str, deque[bytes]] = {}
         """The chunks that wait for each peer to which a push is in flight."""
         self._pushes: set[asyncio.Task[None]] = set()
@@ -257,8 +260,8 @@ class MapReplicator:
                 logger.exception("internal_error map=%s", self._name)
 
     async def _repair(self) -> None:
-        holders = [view for view in self._gossiper.members(alive=True) if self._has_open_map(view)]
-        peers = [view.endpoint for view in holders if self._has_uncovered_root(view.endpoint)]
+        roots = {view.endpoint: self._get_published_root(view) for view in self._find_holders()}
+        peers = [peer for peer, root in roots.items() if root and root not in self._covered_roots]
         if not peers:
             return
         peer = self._random.choice(peers)
@@ -279,13 +282,13 @@ class MapReplicator:
             with suppress(NotRunningError, LifecycleError):
                 await self._gossiper.publish({self._gossip_key: f"{self._name},{root}"})
 
-    def _has_open_map(self, view: EndpointView) -> bool:
-        return view.metadata.get(self._gossip_key, "").startswith(self._name)
+    def _find_holders(self) -> list[EndpointView]:
+        """Return the live members that have the map open."""
+        views = self._gossiper.members(alive=True)
+        return [view for view in views if view.metadata.get(self._gossip_key, "").startswith(self._name)]
 
-    def _has_uncovered_root(self, endpoint: str) -> bool:
-        view = self._gossiper.member(endpoint)
-        root = "" if view is None else view.metadata.get(self._gossip_key, "").rpartition(",")[2]
-        return bool(root) and root not in self._covered_roots
+    def _get_published_root(self, view: EndpointView) -> str:
+        return view.metadata.get(self._gossip_key, "").rpartition(",")[2]
 
     async def _describe(self) -> list[object]:
         is_serving = self.is_serving
@@ -350,33 +353,32 @@ class MapReplicator:
     async def _try_to_join(self, *, was_complete: bool) -> list[str]:
         """Pull from every member that replies, and return the reasons why this one must not serve yet."""
         gossiper = self._gossiper
-        views = [view for view in gossiper.members() if view.status not in GONE_STATUSES]
-        running = {view.endpoint for view in views if view.status != Status.SHUTDOWN}
-        holders = {view.endpoint for view in views if self._gossip_key in view.metadata}
-        problems = []
+        running = set()
+        for view in gossiper.members():
+            if view.status in GONE_STATUSES:
+                self._expected_roots.pop(view.endpoint, None)
+                continue
+            if view.status != Status.SHUTDOWN:
+                running.add(view.endpoint)
+            if root := self._get_published_root(view):
+                self._expected_roots[view.endpoint] = root
         # A seed that starts during a partition knows no members, although the other seeds may have the map.
-        for group in (running, holders.union(gossiper.info().seeds) - running):
+        others = {*self._expected_roots, *gossiper.info().seeds} - running
+        unanswered: dict[str, Exception] = {}
+        for group in (running, others):
             has_source, errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
             if has_source:
                 return []
-            for peer, error in errors.items():
-                if self._must_wait_for(peer, error, was_complete=was_complete):
-                    problems.append(f"{peer} may have it ({error})")
-        return problems
-
-    def _must_wait_for(self, peer: str, error: Exception, *, was_complete: bool) -> bool:
-        """Return True if ``peer``, from which a pull has failed with ``error``, keeps this member from serving."""
-        is_stopped = isinstance(error, UnknownHandlerError) or (
-            isinstance(error, UnreachableError) and error.is_refused
-        )
-        # A member that does not run the map may still have the rows of its last root on disk.
-        if is_stopped and not self._has_uncovered_root(peer):
-            return False
+            unanswered |= {peer: error for peer, error in errors.items() if not _shows_closed_map(error)}
+        problems = {peer: f"{peer} may have it ({error})" for peer, error in unanswered.items()}
+        for peer, root in self._expected_roots.items():
+            if root not in self._covered_roots:
+                problems.setdefault(peer, f"{peer} had entries, but no longer has the map open")
         # Otherwise one machine that stays off would keep the whole cluster from restarting.
-        if was_complete and (is_stopped or not self._gossiper.is_alive(peer)):
-            self._warn(("start", peer), f"starting from the file, without any newer writes of {peer}: {error}")
-            return False
-        return True
+        if problems and was_complete and not any(map(gossiper.is_alive, unanswered)):
+            self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems.values())}")
+            return []
+        return list(problems.values())
 
     async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
         """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
@@ -388,11 +390,18 @@ class MapReplicator:
             try:
                 if isinstance(reply, BaseException):
                     raise reply
+                if reply.root:
+                    self._expected_roots[peer] = reply.root
                 await self._pull(peer, reply)
                 has_source |= reply.is_serving
             except (CallError, PeerMessageError) as error:
                 errors[peer] = error
         return has_source, errors
+
+
+def _shows_closed_map(error: Exception) -> bool:
+    """Return True if ``error`` proves that the peer does not have the map open, as opposed to not replying."""
+    return isinstance(error, UnknownHandlerError) or (isinstance(error, UnreachableError) and error.is_refused)
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

@@ -75,6 +75,8 @@ _METHOD_BY_KIND: Final = {
 }
 _WATCH_METHOD: Final = "Watch"
 _CALL_SERVICE_NAME: Final = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
+#: How gRPC reports that a server has too many streams. HTTP/2 guarantees that it has not processed the request.
+_REFUSED_STREAM: Final = "RST_STREAM with error code 7"
 #: The time to connect for a direct call. It leaves part of the default deadline for the next owner of a key.
 _CALL_CONNECT_MS: Final = 3_000
 
@@ -491,6 +493,8 @@ def _make_call_error(peer: str, status: grpc.StatusCode, details: str) -> Transp
     error = _make_transport_error(peer, status, details)
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and error.reason != "too_large":
         error.reason = "overloaded"  # Admission control has rejected it.
+    elif status is grpc.StatusCode.UNAVAILABLE and _REFUSED_STREAM in details:
+        error.reason = "overloaded"
     elif status is grpc.StatusCode.UNAVAILABLE and details.startswith(CONNECT_FAILURE_PREFIX):
         error.reason = CONNECTION_REFUSED if error.reason == CONNECTION_REFUSED else NOT_CONNECTED
     elif error.reason == CONNECTION_REFUSED:

@@ -173,6 +173,32 @@ async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps:
 
 
 @in_cluster
+async def test_start_fails_if_its_only_source_stops_during_the_copy(maps: Maps) -> None:
+    source = await maps.open(0)
+    await source.update({str(number): bytes(60_000) for number in range(90)})
+    await asyncio.sleep(5)
+    maps.cluster.network.delay(maps.members[0].endpoint, maps.members[1].endpoint, 0.1)
+    start = asyncio.create_task(maps.open(1))
+    await asyncio.sleep(1.5)
+    await source.stop()
+    await expect_error("incomplete", start)
+
+
+@in_cluster
+async def test_start_keeps_waiting_for_a_member_that_has_restarted_but_not_opened_its_file(maps: Maps) -> None:
+    await (await maps.open(1, path=maps.path)).set("key", 1)
+    await asyncio.sleep(5)
+    await maps.cluster.kill(maps.members[1])
+    start = asyncio.create_task(maps.open(2))
+    await asyncio.sleep(2)
+    member = await maps.cluster.restart(maps.members[1])
+    await asyncio.sleep(5)
+    assert not start.done()
+    await maps.open(member, path=maps.path)
+    assert await start == {"key": 1}
+
+
+@in_cluster
 async def test_file_of_another_cluster_is_rejected(maps: Maps) -> None:
     await maps.open(0, path=maps.path)
     async with MemoryCluster(cluster_name="other") as other:

@@ -246,6 +246,17 @@ def test_blocked_handlers_overload_the_member_but_not_gossip(
     assert client.call(server.endpoint, "block") is None
 
 
+@pytest.mark.slow
+def test_burst_of_calls_is_rejected_as_overload(pair: tuple[Gossiper, Gossiper]) -> None:
+    client, server = pair
+
+    async def send_burst(member: AsyncGossiper) -> list[Any]:
+        calls = [member.call(server.endpoint, "echo", 1, timeout_seconds=60) for _ in range(1_000)]
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    assert {type(result) for result in client.run_async(send_burst)} <= {int, OverloadedError}
+
+
 def test_run_async_refuses_to_wait_for_itself(pair: tuple[Gossiper, Gossiper]) -> None:
     client, server = pair
 
