@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -70,6 +71,11 @@ async def shield_quietly(future: asyncio.Future[T]) -> T:
     if not future.done():
         await asyncio.wait([future])
     return future.result()
+
+
+def is_async_callable(function: object) -> bool:
+    """Return True for a coroutine function, and for an object whose ``__call__`` is one."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
 def must_propagate(error: BaseException) -> bool:

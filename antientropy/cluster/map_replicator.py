@@ -8,9 +8,10 @@ These rules hold:
    covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
 3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
    The pull still gets every row that the peer had when it started, or a newer one.
-4. A member serves once it has pulled from a member that serves. Without one, every peer must have replied, and every
-   root that this member has seen since its start must be covered, even if its owner has stopped or restarted since.
-   Only a member whose file has a complete map does not wait for members that are down or have closed the map.
+4. A member serves once it has pulled from a member that serves, or else from every peer that may have rows. A peer may
+   have rows unless it has replied that its map is not open, and the last root that it has shown is covered. A member
+   with a file shows a root while its map is closed too. Only a member whose own file has a complete map does not wait
+   for peers that are down or have closed the map.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from gossiper import (
     AsyncGossiper,
     CallError,
     EndpointView,
+    Gossiper,
     GossipError,
     LifecycleError,
     NotRunningError,
@@ -61,6 +63,19 @@ _COVERED_ROOTS_MAX: Final = 1_024
 _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
+#: The root that a member shows for a file that it has not opened yet. It is never covered.
+_UNREAD_ROOT: Final = "unread"
+
+
+def announce_file(gossiper: AsyncGossiper | Gossiper, name: str) -> None:
+    """Show from a member's first message on that it has a file, so that no peer starts empty before that is opened."""
+    with suppress(LifecycleError):  # The first message has been sent.
+        gossiper.add_metadata({_build_gossip_key(name): f",{_UNREAD_ROOT}"})
+
+
+def _build_gossip_key(name: str) -> str:
+    """Return the key whose value is ``name,root`` while the map is open, and ``,root`` while it is only in a file."""
+    return f"SHARED_MAP_{token_of(name.encode()):016X}"
 
 
 class _Description(NamedTuple):
@@ -97,14 +112,14 @@ class MapReplicator:
         self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change
         self._path = path
         self._has_published = False
-        self._gossip_key = f"SHARED_MAP_{token_of(name.encode()):016X}"
+        self._gossip_key = _build_gossip_key(name)
         self._random = Random(gossiper.config.random_seed)  # noqa: S311 - only chooses peers and salts
         self._started_at = [gossiper.generation, self.loop.time()]
         """A value that tells this run of the map from a later one at the same endpoint."""
         self._worker = WorkerPool(1, f"antientropy map {name}")
         self._covered_roots = deque[str](maxlen=_COVERED_ROOTS_MAX)
-        self._expected_roots: dict[str, str] = {}
-        """The last root with rows that each peer has shown during the start. See rule 4."""
+        self._last_roots: dict[str, str] = {}
+        """The last root that each peer has shown during the start, by gossip or in a reply. See rule 4."""
         self._queues: dict[str, deque[bytes]] = {}
         """The chunks that wait for each peer to which a push is in flight."""
         self._pushes: set[asyncio.Task[None]] = set()
@@ -356,29 +371,37 @@ class MapReplicator:
         running = set()
         for view in gossiper.members():
             if view.status in GONE_STATUSES:
-                self._expected_roots.pop(view.endpoint, None)
+                self._last_roots.pop(view.endpoint, None)
                 continue
             if view.status != Status.SHUTDOWN:
                 running.add(view.endpoint)
-            if root := self._get_published_root(view):
-                self._expected_roots[view.endpoint] = root
+            # The entry outlasts the key, which a peer lacks for a while after its restart.
+            if self._gossip_key in view.metadata:
+                self._last_roots[view.endpoint] = self._get_published_root(view)
         # A seed that starts during a partition knows no members, although the other seeds may have the map.
-        others = {*self._expected_roots, *gossiper.info().seeds} - running
-        unanswered: dict[str, Exception] = {}
+        others = {*self._last_roots, *gossiper.info().seeds} - running
+        errors: dict[str, Exception] = {}
         for group in (running, others):
-            has_source, errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
+            has_source, group_errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
             if has_source:
                 return []
-            unanswered |= {peer: error for peer, error in errors.items() if not _shows_closed_map(error)}
-        problems = {peer: f"{peer} may have it ({error})" for peer, error in unanswered.items()}
-        for peer, root in self._expected_roots.items():
-            if root not in self._covered_roots:
-                problems.setdefault(peer, f"{peer} had entries, but no longer has the map open")
+            errors |= group_errors
+        silent = {peer for peer, error in errors.items() if not self._is_closed(peer, error)}
+        unread = {peer for peer, root in self._last_roots.items() if root and root not in self._covered_roots}
+        awaited = silent | unread
+        problems = [f"{peer} may have entries ({error})" for peer, error in errors.items() if peer in awaited]
         # Otherwise one machine that stays off would keep the whole cluster from restarting.
-        if problems and was_complete and not any(map(gossiper.is_alive, unanswered)):
-            self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems.values())}")
+        if problems and was_complete and not any(map(gossiper.is_alive, silent)):
+            self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems)}")
             return []
-        return list(problems.values())
+        return problems
+
+    def _is_closed(self, peer: str, error: Exception) -> bool:
+        """Return True if ``error`` proves that ``peer`` does not have the map open, as opposed to not replying."""
+        if isinstance(error, UnreachableError):
+            # A live member that rejects calls is still starting, and may be about to open its file.
+            return error.is_refused and not self._gossiper.is_alive(peer)
+        return isinstance(error, UnknownHandlerError)
 
     async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
         """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
@@ -390,18 +413,12 @@ class MapReplicator:
             try:
                 if isinstance(reply, BaseException):
                     raise reply
-                if reply.root:
-                    self._expected_roots[peer] = reply.root
+                self._last_roots[peer] = reply.root
                 await self._pull(peer, reply)
                 has_source |= reply.is_serving
             except (CallError, PeerMessageError) as error:
                 errors[peer] = error
         return has_source, errors
-
-
-def _shows_closed_map(error: Exception) -> bool:
-    """Return True if ``error`` proves that the peer does not have the map open, as opposed to not replying."""
-    return isinstance(error, UnknownHandlerError) or (isinstance(error, UnreachableError) and error.is_refused)
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

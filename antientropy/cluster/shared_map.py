@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 from weakref import WeakSet
 
-from antientropy.cluster.map_replicator import MapReplicator
+from antientropy.cluster.map_replicator import MapReplicator, announce_file
 from antientropy.cluster.map_table import MutableValue
 from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.metrics import Sample
-from peerkit.tasks import must_propagate
+from peerkit.tasks import is_async_callable, must_propagate
 from peerkit.values import decode_value
 
 logger = get_logger(__name__)
@@ -72,11 +72,19 @@ class _Watcher:
 class _MapBase(Mapping[str, Any]):
     """The reads, which are thread-safe and never wait, and the coroutines that both kinds of map use."""
 
-    def __init__(self, name: str, path: str | os.PathLike[str] | None, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        gossiper: AsyncGossiper | Gossiper,
+        name: str,
+        path: str | os.PathLike[str] | None,
+        clock: Callable[[], float],
+    ) -> None:
         if not _NAME_PATTERN.fullmatch(name):
             raise ValueError(f"invalid map name {name!r}: expected a letter or digit, then up to 63 of those or ._-")
         self._name, self._clock = name, clock
         self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
+        if self._path is not None and os.path.exists(self._path):  # noqa: PTH110 - the start reports any error
+            announce_file(gossiper, name)
         self._replicator: MapReplicator | None = None
         self._watchers = WeakSet[_Watcher]()
         self._callbacks: list[Callable[[MapChange], object]] = []
@@ -221,7 +229,7 @@ class _MapBase(Mapping[str, Any]):
             TypeError: ``callback`` is not a function of the right kind.
         """
         is_function: bool = callable(callback)
-        if not is_function or (isinstance(self, SharedMap) and inspect.iscoroutinefunction(callback)):
+        if not is_function or (isinstance(self, SharedMap) and is_async_callable(callback)):
             raise TypeError(
                 f"callback must be a function, and can be async only for an AsyncSharedMap, got {callback!r}"
             )
@@ -241,7 +249,8 @@ class AsyncSharedMap(_MapBase):
     eventually consistent: a write wins over those that its member has seen, and the clocks order concurrent ones.
 
     Args:
-        gossiper: The member. The map starts after it, and stops with it at the latest.
+        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
+            before the member starts, so that its peers know of the saved entries from the first moment.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -273,7 +282,7 @@ class AsyncSharedMap(_MapBase):
     ) -> None:
         if not isinstance(gossiper, AsyncGossiper):
             raise TypeError(f"gossiper must be an AsyncGossiper, got {type(gossiper).__name__}; see also SharedMap")
-        super().__init__(name, path, clock)
+        super().__init__(gossiper, name, path, clock)
         self._gossiper = gossiper
         self._callback_tasks: list[asyncio.Task[None]] = []
 
@@ -300,8 +309,15 @@ class AsyncSharedMap(_MapBase):
         self._start_callbacks()
 
     async def stop(self) -> None:
-        """Finish pushing this member's writes, and close the map. This is idempotent."""
+        """Finish pushing this member's writes, and close the map. This is idempotent.
+
+        A callback that is still running after the member's ``shutdown_grace_seconds`` is cancelled.
+        """
         await self._stop()
+        if tasks := set(self._callback_tasks) - {asyncio.current_task()}:
+            _, late_tasks = await asyncio.wait(tasks, timeout=self._gossiper.config.shutdown_grace_seconds)
+            for task in late_tasks:
+                task.cancel()
 
     async def set(self, key: str, value: Any) -> None:
         """Set one entry, as :meth:`update` does.
@@ -375,7 +391,8 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
     and then write, such as ``pop`` and ``setdefault``, are not atomic.
 
     Args:
-        gossiper: The member. The map starts after it, and stops with it at the latest.
+        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
+            before the member starts, so that its peers know of the saved entries from the first moment.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -404,7 +421,7 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
     ) -> None:
         if not isinstance(gossiper, Gossiper):
             raise TypeError(f"gossiper must be a Gossiper, got {type(gossiper).__name__}; see also AsyncSharedMap")
-        super().__init__(name, path, clock)
+        super().__init__(gossiper, name, path, clock)
         self._gossiper = gossiper
 
     def __enter__(self) -> Self:

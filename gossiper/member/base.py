@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
+from gossiper.config import GossipConfig
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import (
     AssassinateRequested,
@@ -18,7 +19,7 @@ from gossiper.core.election.leadership import TOKEN_STEP_MAX
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointAlive, EndpointJoined, EndpointView, Event, Leader, LeaderChanged, matches
 from gossiper.core.owners import Owner
-from gossiper.errors import NotRunningError
+from gossiper.errors import LifecycleError, NotRunningError
 from gossiper.limits import TOKEN_MAX
 from gossiper.member import arguments
 from gossiper.member.direct_calls import DirectCalls, check_handler_name
@@ -46,7 +47,6 @@ class GossiperBase:
     """The methods shared by ``Gossiper`` and ``AsyncGossiper``. All of them are thread-safe and return quickly."""
 
     def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop, calls: DirectCalls) -> None:
-        self.config = runner.config
         self.metrics = runner.metrics
         self._runner = runner
         self._loop = loop
@@ -59,6 +59,28 @@ class GossiperBase:
         return self._runner.access.read(lambda: function(engine))
 
     # -- this node ---------------------------------------------------------------------------------------------------
+
+    @property
+    def config(self) -> GossipConfig:
+        """The settings of this member."""
+        return self._runner.config
+
+    def add_metadata(self, values: Mapping[str, str]) -> None:
+        """Add to the values that this node publishes from its first message on, like the setting ``metadata``.
+
+        Args:
+            values: The keys and values to add.
+
+        Raises:
+            TypeError: A key or a value is not a string.
+            ConfigError: A key or a value is invalid.
+            LifecycleError: The gossiper has already been started. Use :meth:`publish` instead.
+        """
+        arguments.check_values(values)
+        if self._runner.has_been_started:
+            raise LifecycleError("cannot add initial metadata to a gossiper that has been started; use publish()")
+        metadata = {**dict(self.config.metadata), **values}
+        self._runner.config = replace(self.config, metadata=metadata)
 
     @property
     def failure(self) -> str | None:
@@ -399,7 +421,7 @@ class GossiperBase:
 
         A coroutine function runs in a task on the event loop on which an ``AsyncGossiper`` was started, or on one in a
         separate thread for a ``Gossiper``. It is cancelled at the caller's deadline. Any other function runs in a
-        thread. Up to 64 calls of it run concurrently, and none of them can delay gossip.
+        thread. Up to 64 calls of it run concurrently, and none of them in the thread of the protocol.
 
         Args:
             name: The name of the handler, 1 to 128 bytes.

@@ -11,7 +11,6 @@ These rules hold:
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -38,7 +37,7 @@ from gossiper.member.protocol_loop import run_on_loop
 from gossiper.member.runner import ProtocolRunner
 from gossiper.v1.calls_pb2 import CallRequest, CallResponse
 from peerkit.logs import get_logger
-from peerkit.tasks import DaemonPool, must_propagate, shield_quietly
+from peerkit.tasks import DaemonPool, is_async_callable, must_propagate, shield_quietly
 from peerkit.values import TAG_BYTES, decode_value, encode_value
 
 logger = get_logger(__name__)
@@ -168,7 +167,7 @@ class DirectCalls:
         if counts[name] >= limits.CALLS_PER_HANDLER_MAX:
             detail = f"is already handling {counts[name]} calls of {name!r}"
             return CallResponse(outcome=CallResponse.OUTCOME_OVERLOADED, detail=detail)
-        if inspect.iscoroutinefunction(handler):
+        if is_async_callable(handler):
             counts[name] += 1
             try:
                 return await run_on_loop(self.get_handler_loop(), _run_async_handler(handler, request))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import dataclasses
 import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -145,7 +144,6 @@ class AsyncGossiper(GossiperBase):
         own_thread = transport is None if own_thread is None else own_thread
         self._application_loop: asyncio.AbstractEventLoop
         self._services: list[Callable[[grpc.aio.Server], None]] = []
-        self._has_been_started = False
         register_services = functools.partial(self._register_services, is_relayed=own_thread)
         runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
         if own_thread:
@@ -179,7 +177,7 @@ class AsyncGossiper(GossiperBase):
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
         self._application_loop = asyncio.get_running_loop()
-        self._has_been_started = True
+        self._runner.has_been_started = True
         if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
             timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
             self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)
@@ -207,26 +205,9 @@ class AsyncGossiper(GossiperBase):
         """
         if not callable(register):
             arguments.reject_type("register", register, "a function")
-        if self._has_been_started:
+        if self._runner.has_been_started:
             raise LifecycleError("cannot add a service to a gossiper that has been started; pass one that has not")
         self._services.append(register)
-
-    def add_metadata(self, values: Mapping[str, str]) -> None:
-        """Add to the values that this node publishes from its first message on, like the setting ``metadata``.
-
-        Args:
-            values: The keys and values to add.
-
-        Raises:
-            TypeError: A key or a value is not a string.
-            ConfigError: A key or a value is invalid.
-            LifecycleError: The gossiper has already been started. Use :meth:`publish` instead.
-        """
-        arguments.check_values(values)
-        if self._has_been_started:
-            raise LifecycleError("cannot add initial metadata to a gossiper that has been started; use publish()")
-        metadata = {**dict(self.config.metadata), **values}
-        self.config = self._runner.config = dataclasses.replace(self.config, metadata=metadata)
 
     def _register_services(self, server: grpc.aio.Server, *, is_relayed: bool) -> None:
         if is_relayed:

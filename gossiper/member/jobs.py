@@ -32,6 +32,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
+from peerkit.tasks import is_async_callable
 
 logger = get_logger(__name__)
 
@@ -101,9 +102,7 @@ class _Jobs:
             raise TypeError(f"{argument} must be callable, got {type(function).__name__}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{argument} must not be a generator function, whose body would never run")
-        is_coroutine_function = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-            type(function).__call__
-        )
+        is_coroutine_function = is_async_callable(function)
         if is_coroutine_function and not self.is_async:
             raise TypeError(f"{argument} is a coroutine function, which Gossiper cannot await; use AsyncGossiper")
         if self.is_async and not (is_coroutine_function or may_be_plain):

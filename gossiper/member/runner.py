@@ -134,6 +134,8 @@ class ProtocolRunner:
         metrics: GossipMetrics,
     ) -> None:
         self.config = config
+        self.has_been_started = False
+        """Whether the application has called ``start``, after which services and initial metadata are fixed."""
         self.clock = clock
         self.metrics = metrics
         self._record_file = RecordFile(config, clock, is_simulated=transport is not None)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
-from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, RemoteError
+from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 
 
@@ -196,6 +196,46 @@ async def test_start_keeps_waiting_for_a_member_that_has_restarted_but_not_opene
     assert not start.done()
     await maps.open(member, path=maps.path)
     assert await start == {"key": 1}
+
+
+def test_file_is_announced_before_its_map_is_started(tmp_path: Path) -> None:
+    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags", path=tmp_path) as flags:
+        flags["key"] = 1
+    durable = Gossiper(GossipConfig.local())
+    saved = SharedMap(durable, "flags", path=tmp_path)
+    with durable, Gossiper(GossipConfig.local(seeds=(durable.endpoint,))) as newcomer:
+        newcomer.wait_settled()
+        copy = SharedMap(newcomer, "flags")
+        with pytest.raises(MapError, match=durable.endpoint):
+            copy.start(timeout_seconds=1)
+        with saved, copy:
+            assert copy == {"key": 1}
+
+
+@in_cluster
+async def test_root_that_does_not_fit_into_the_metadata_fails_the_start(maps: Maps) -> None:
+    with pytest.raises(PublishError):  # noqa: PT012 - fills the metadata
+        for number in range(10_000):
+            await maps.members[0].publish({f"key{number}": "x" * 20})
+    with pytest.raises(PublishError):
+        await maps.open(0)
+
+
+@in_cluster
+async def test_no_callback_outlives_the_stop(maps: Maps) -> None:
+    flags, ended = await maps.open(0), asyncio.Event()
+
+    async def hang(_: MapChange) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    flags.on_change(hang)
+    await flags.set("key", 1)
+    await asyncio.sleep(1)
+    await flags.stop()
+    await asyncio.wait_for(ended.wait(), 1)
 
 
 @in_cluster

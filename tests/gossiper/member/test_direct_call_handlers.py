@@ -116,6 +116,16 @@ def test_blocking_handler_counts_as_running_after_its_caller_has_given_up(
         eventually(lambda: member.call_all("block") == {member.endpoint: True}, "the member accepts calls again")
 
 
+def test_object_with_an_async_call_method_is_awaited() -> None:
+    class Handler:
+        async def __call__(self) -> str:
+            return "awaited"
+
+    with Gossiper(GossipConfig.local()) as member:
+        member.handler("object")(Handler())
+        assert member.call(member.endpoint, "object") == "awaited"
+
+
 def test_handler_may_call_its_caller() -> None:
     with (
         Gossiper(GossipConfig.local()) as server,
