@@ -90,7 +90,7 @@ class RemoteError(CallError):
 
 
 class UnknownHandlerError(CallError):
-    """The member has no handler of that name."""
+    """The member has no handler of that name. ``endpoint`` is the one that it advertises."""
 
     may_have_run = False
 

@@ -44,7 +44,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_calls_total{outcome}": "Direct calls that this node has made. outcome is succeeded, remote_error, "
         "unknown_handler, overloaded, timeout or unreachable.",
         "gossiper_calls_served_total{outcome}": "Direct calls that this node has answered. outcome is returned, "
-        "raised, unknown_handler, overloaded or not_a_member.",
+        "raised, unknown_handler, overloaded, not_a_member or not_running.",
         "gossiper_pushes_total": "Messages that pushed changes to peers without waiting for the next round.",
         "gossiper_push_news_total": "Updates in push messages that were new to the receiver.",
         "gossiper_rumours_dropped_total": "Changes that were not pushed because too many were queued. Digest exchanges "

@@ -8,10 +8,9 @@ These rules hold:
    covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
 3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
    The pull still gets every row that the peer had when it started, or a newer one.
-4. A member serves once it has pulled from a member that serves, or else from every peer that may have rows. A peer may
-   have rows unless it has replied that its map is not open, and the last root that it has shown is covered. A member
-   with a file shows a root while its map is closed too. Only a member whose own file has a complete map does not wait
-   for peers that are down or have closed the map.
+4. A member serves once it has pulled from a member that serves. Otherwise it needs evidence about every peer and seed:
+   it has pulled from it, or its map is closed and the last root that it has shown is covered. A member with a file
+   shows a root while its map is closed too. A member whose own file is complete waits only for live, silent peers.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ class MapReplicator:
         name: The name of the map.
         path: The file of the map, if it has one.
         clock: A function that returns the current time in seconds since the epoch.
-        on_change: A function that receives the keys that have changed, and an empty list when the map stops.
+        on_change: A function that receives the keys that have changed, which may be none. A stop calls it too.
     """
 
     def __init__(
@@ -118,6 +117,8 @@ class MapReplicator:
         """A value that tells this run of the map from a later one at the same endpoint."""
         self._worker = WorkerPool(1, f"antientropy map {name}")
         self._covered_roots = deque[str](maxlen=_COVERED_ROOTS_MAX)
+        self._opening: asyncio.Future[bool]
+        """The loading of the file. Its result is whether the file has a map that was once complete."""
         self._last_roots: dict[str, str] = {}
         """The last root that each peer has shown during the start, by gossip or in a reply. See rule 4."""
         self._queues: dict[str, deque[bytes]] = {}
@@ -132,7 +133,7 @@ class MapReplicator:
     async def start(self, timeout_seconds: float) -> None:
         """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
         # The file is queued first, so that no peer gets a reply from a copy that has not been loaded yet.
-        opening = self.loop.run_in_executor(
+        self._opening = self.loop.run_in_executor(
             self._worker, self.table.open, self._path, self._gossiper.config.cluster_name
         )
         try:
@@ -143,7 +144,7 @@ class MapReplicator:
         except LifecycleError:
             raise LifecycleError(f"this member already has the map {self._name!r} open; share that object") from None
         finally:
-            was_complete = await opening
+            was_complete = await self._opening
         await self._join(timeout_seconds, was_complete=was_complete)
         await self._run(self.table.mark_complete)
         await self._publish_root()
@@ -306,6 +307,7 @@ class MapReplicator:
         return view.metadata.get(self._gossip_key, "").rpartition(",")[2]
 
     async def _describe(self) -> list[object]:
+        await shield_quietly(self._opening)  # A file that cannot be loaded must not be described as empty.
         is_serving = self.is_serving
         return [self._started_at, await self._run(lambda: self.table.root), is_serving]
 
@@ -367,17 +369,10 @@ class MapReplicator:
 
     async def _try_to_join(self, *, was_complete: bool) -> list[str]:
         """Pull from every member that replies, and return the reasons why this one must not serve yet."""
-        gossiper = self._gossiper
-        running = set()
-        for view in gossiper.members():
-            if view.status in GONE_STATUSES:
-                self._last_roots.pop(view.endpoint, None)
-                continue
-            if view.status != Status.SHUTDOWN:
-                running.add(view.endpoint)
-            # The entry outlasts the key, which a peer lacks for a while after its restart.
-            if self._gossip_key in view.metadata:
-                self._last_roots[view.endpoint] = self._get_published_root(view)
+        gossiper, views = self._gossiper, self._gossiper.members()
+        self._record_roots(views)
+        alive = {view.endpoint for view in views if view.alive}
+        running = {view.endpoint for view in views if view.status not in {*GONE_STATUSES, Status.SHUTDOWN}}
         # A seed that starts during a partition knows no members, although the other seeds may have the map.
         others = {*self._last_roots, *gossiper.info().seeds} - running
         errors: dict[str, Exception] = {}
@@ -386,22 +381,29 @@ class MapReplicator:
             if has_source:
                 return []
             errors |= group_errors
-        silent = {peer for peer, error in errors.items() if not self._is_closed(peer, error)}
-        unread = {peer for peer, root in self._last_roots.items() if root and root not in self._covered_roots}
-        awaited = silent | unread
-        problems = [f"{peer} may have entries ({error})" for peer, error in errors.items() if peer in awaited]
+        possibly_open = {peer for peer, error in errors.items() if not _proves_closed_map(error, alive)}
+        problems = [
+            f"{peer} may have entries ({error})"
+            for peer, error in errors.items()
+            if peer in possibly_open or self._has_shown_unknown_rows(peer)
+        ]
         # Otherwise one machine that stays off would keep the whole cluster from restarting.
-        if problems and was_complete and not any(map(gossiper.is_alive, silent)):
+        if problems and was_complete and not any(map(gossiper.is_alive, possibly_open)):
             self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems)}")
             return []
         return problems
 
-    def _is_closed(self, peer: str, error: Exception) -> bool:
-        """Return True if ``error`` proves that ``peer`` does not have the map open, as opposed to not replying."""
-        if isinstance(error, UnreachableError):
-            # A live member that rejects calls is still starting, and may be about to open its file.
-            return error.is_refused and not self._gossiper.is_alive(peer)
-        return isinstance(error, UnknownHandlerError)
+    def _record_roots(self, views: Iterable[EndpointView]) -> None:
+        """Remember the published roots, because a peer that restarts may lack its key until it opens the map."""
+        for view in views:
+            if view.status in GONE_STATUSES:
+                self._last_roots.pop(view.endpoint, None)
+            elif self._gossip_key in view.metadata:
+                self._last_roots[view.endpoint] = self._get_published_root(view)
+
+    def _has_shown_unknown_rows(self, peer: str) -> bool:
+        root = self._last_roots.get(peer)
+        return bool(root) and root not in self._covered_roots
 
     async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
         """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
@@ -419,6 +421,13 @@ class MapReplicator:
             except (CallError, PeerMessageError) as error:
                 errors[peer] = error
         return has_source, errors
+
+
+def _proves_closed_map(error: Exception, alive: set[str]) -> bool:
+    """Return True if ``error`` proves that a peer neither has the map open nor knows an unknown member that has."""
+    if isinstance(error, UnknownHandlerError):
+        return error.endpoint in alive  # A seed can reply before gossip has brought the members that it knows.
+    return isinstance(error, UnreachableError) and error.is_refused
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

@@ -158,10 +158,11 @@ class DirectCalls:
         if request.cluster_name != self._runner.config.cluster_name:
             return CallResponse(outcome=CallResponse.OUTCOME_NOT_A_MEMBER, detail="belongs to another cluster")
         if not self._runner.running:
-            return CallResponse(outcome=CallResponse.OUTCOME_NOT_A_MEMBER, detail="is starting or stopping")
+            return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting or stopping")
         if (handler := self._handlers.get(request.handler)) is None:
             detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
-            return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail)
+            endpoint = self._runner.engine.config.endpoint
+            return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail, endpoint=endpoint)
         # Each handler has its own limit, so that a slow one cannot lock out the others.
         counts, name = self._running_counts, request.handler
         if counts[name] >= limits.CALLS_PER_HANDLER_MAX:
@@ -220,9 +221,11 @@ def _decode_result(endpoint: str, data: bytes) -> Any:
         case CallResponse.OUTCOME_RAISED:
             raise RemoteError(endpoint, response.type_name, response.detail)
         case CallResponse.OUTCOME_UNKNOWN_HANDLER:
-            raise UnknownHandlerError(endpoint, message)
+            raise UnknownHandlerError(response.endpoint, message)
         case CallResponse.OUTCOME_OVERLOADED:
             raise OverloadedError(endpoint, message)
         case CallResponse.OUTCOME_NOT_A_MEMBER:
             raise UnreachableError(endpoint, message, may_have_run=False, is_refused=True)
+        case CallResponse.OUTCOME_NOT_RUNNING:
+            raise UnreachableError(endpoint, message, may_have_run=False)
     raise UnreachableError(endpoint, f"the reply of {endpoint} is malformed", may_have_run=True)

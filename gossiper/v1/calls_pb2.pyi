@@ -67,7 +67,9 @@ class CallResponse(_message.Message):
         """With the following outcomes, no handler has run."""
         OUTCOME_OVERLOADED: CallResponse._Outcome.ValueType  # 4
         OUTCOME_NOT_A_MEMBER: CallResponse._Outcome.ValueType  # 5
-        """The receiver belongs to another cluster, or is starting or stopping."""
+        """The receiver belongs to another cluster."""
+        OUTCOME_NOT_RUNNING: CallResponse._Outcome.ValueType  # 6
+        """The receiver is starting or stopping."""
 
     class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
     OUTCOME_UNSPECIFIED: CallResponse.Outcome.ValueType  # 0
@@ -77,12 +79,15 @@ class CallResponse(_message.Message):
     """With the following outcomes, no handler has run."""
     OUTCOME_OVERLOADED: CallResponse.Outcome.ValueType  # 4
     OUTCOME_NOT_A_MEMBER: CallResponse.Outcome.ValueType  # 5
-    """The receiver belongs to another cluster, or is starting or stopping."""
+    """The receiver belongs to another cluster."""
+    OUTCOME_NOT_RUNNING: CallResponse.Outcome.ValueType  # 6
+    """The receiver is starting or stopping."""
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     TYPE_NAME_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
     outcome: Global___CallResponse.Outcome.ValueType
     result: _builtins.bytes
     """The value that the handler returned."""
@@ -90,6 +95,8 @@ class CallResponse(_message.Message):
     """The name of the class of the exception that the handler raised."""
     detail: _builtins.str
     """A human-readable description of the failure."""
+    endpoint: _builtins.str
+    """With OUTCOME_UNKNOWN_HANDLER, the endpoint that the receiver advertises. The caller may have used another name."""
     def __init__(
         self,
         *,
@@ -97,10 +104,11 @@ class CallResponse(_message.Message):
         result: _builtins.bytes = ...,
         type_name: _builtins.str = ...,
         detail: _builtins.str = ...,
+        endpoint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "outcome", b"outcome", "result", b"result", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "endpoint", b"endpoint", "outcome", b"outcome", "result", b"result", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

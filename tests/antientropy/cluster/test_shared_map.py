@@ -212,6 +212,39 @@ def test_file_is_announced_before_its_map_is_started(tmp_path: Path) -> None:
             assert copy == {"key": 1}
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_seed_without_the_map_is_not_believed_before_its_members_are_known(seed: int) -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
+            first, holder = await cluster.start_node("127.0.0.1:7000"), await cluster.start_node("127.0.0.2:7000")
+            async with AsyncSharedMap(holder, "flags") as flags:
+                await flags.set("key", 1)
+                cluster.partition("127.0.0.9:7000", [first, holder])
+                member = await cluster.start_node("127.0.0.9:7000", seeds=(first.endpoint, "127.0.0.9:7000"))
+                asyncio.get_running_loop().call_later(3 + seed / 5, cluster.heal)
+                async with AsyncSharedMap(member, "flags") as copy:
+                    assert copy == {"key": 1}
+
+    run(scenario())
+
+
+def test_seed_under_another_name_does_not_prevent_the_first_start() -> None:
+    with Gossiper(GossipConfig.local()) as seed:
+        alias = seed.endpoint.replace("127.0.0.1", "[::ffff:127.0.0.1]")
+        with Gossiper(GossipConfig.local(seeds=(alias,))) as member, SharedMap(member, "flags") as flags:
+            assert flags == {}
+
+
+@in_cluster
+async def test_damaged_file_is_not_described_as_empty(maps: Maps) -> None:
+    (maps.path / "flags.sqlite3").write_bytes(b"damaged" * 1_000)
+    start = asyncio.create_task(expect_error("storage", maps.open(0, path=maps.path)))
+    await asyncio.sleep(0)
+    with pytest.raises(RemoteError):
+        await maps.members[0].call(maps.members[0].endpoint, "map/flags/describe")
+    await start
+
+
 @in_cluster
 async def test_root_that_does_not_fit_into_the_metadata_fails_the_start(maps: Maps) -> None:
     with pytest.raises(PublishError):  # noqa: PT012 - fills the metadata
