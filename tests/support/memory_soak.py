@@ -54,6 +54,8 @@ async def send_requests(address: str, calls: int) -> int:
                 except KvStoreError:
                     failure_count += 1
 
+    async with AsyncKeyValueClient(address, timeout_seconds=60) as first_client:
+        await first_client.put(b"key0", b"first")  # Otherwise a scan that precedes all puts would find no row.
     await asyncio.gather(*(run_client(number) for number in range(CLIENTS)))
     return failure_count
 
