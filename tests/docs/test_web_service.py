@@ -84,7 +84,7 @@ def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, ope
 def test_uvicorn_job_survives_a_crash_a_reload_and_a_restart(programs: Programs, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(replace_job(find_files(PAGE)["shop.py"] + find_example(PAGE, "write_report")))
     # On a busy machine, uvicorn would kill a worker that is slow to start.
-    command = find_command("uvicorn", {"8000": f"{programs.port()} --timeout-worker-healthcheck 60"})
+    command = find_command("uvicorn", {"8000": f"{programs.port()} --timeout-worker-healthcheck 30"})
     JobDrill(tmp_path, programs).run(*command)
 
 

@@ -107,6 +107,8 @@ class JobDrill:
         (first, victim, first_ms), (second, _, second_ms) = attempts = self._read("attempts")
         assert (first, second) == (1, 2)
         assert second_ms - first_ms >= 1000 * RETRY_SECONDS[0]  # A slow machine can only lengthen the delay.
+        # If the worker dies during a health check, uvicorn leaves it as a zombie until that check has timed out.
+        _wait_until(lambda: not _is_running(victim), "the server has reaped the worker")
         assert set(filter(_is_running, workers)) == workers - {victim}
 
         _wait_until(lambda: len(self._find_workers()) == WORKERS, "the server has replaced the worker")

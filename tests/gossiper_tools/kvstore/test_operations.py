@@ -143,7 +143,8 @@ async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> N
     assert "'nonsense'" in failed_reload.err
     file.write_text(f"{seed}\n127.0.0.1:1\n")
     report = (await nodes.nodetool(second, "reloadseeds", "--output", "json")).json
-    assert (report["seeds"], report["added"]) == ([seed, "127.0.0.1:1"], ["127.0.0.1:1"])
+    # The node also reloads the file by itself, so the command may find that the seed has already been added.
+    assert report["seeds"] == [seed, "127.0.0.1:1"]
 
 
 async def test_five_nodes_hold_three_copies_of_each_row(nodes: InProcessNodes) -> None:
