@@ -23,7 +23,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from gossiper.core.application_states import MAP_KEY_PREFIX, Status, can_transition
+from gossiper.core.application_states import Status, can_transition
 from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import EndpointView
 from gossiper.core.messages import Liveness
@@ -33,6 +33,7 @@ from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import compute_evidence_ages, job_to_dict
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
+from peerkit.maps import OPEN_KEY_PREFIX, OPERATOR_OPERATIONS, OpenMap, build_handler_name
 from peerkit.rpc.admission import require_operator
 from peerkit.rpc.channels import fill_message
 from peerkit.tasks import shield_quietly
@@ -307,9 +308,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         holders: dict[str, list[str]] = {}
         for view in self._node.members(alive=True):
             for key, value in view.metadata.items():
-                name = value.partition(",")[0]
-                if key.startswith(MAP_KEY_PREFIX) and name:
-                    holders.setdefault(name, []).append(view.endpoint)
+                if key.startswith(OPEN_KEY_PREFIX):
+                    holders.setdefault(OpenMap.parse(value).name, []).append(view.endpoint)
         return holders
 
     @_rpc
@@ -321,13 +321,13 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     async def CallMap(self, request: admin_pb2.CallMapRequest) -> admin_pb2.CallMapResponse:  # noqa: N802
         """Return the result of an operation on the first member that has the map and receives the call."""
         # An operator must not reach the application's own handlers, or those that replicate the map.
-        if request.operation not in {"list", "get", "set", "delete"}:
+        if request.operation not in OPERATOR_OPERATIONS:
             raise ValueError(f"unknown operation {request.operation!r}")
         values = [decode_value(data) for data in request.arguments]
         failure: Exception = _NotFoundError(f"no live member has the map {request.map!r}; see nodetool maps")
         for endpoint in self._find_maps().get(request.map, ()):
             try:
-                result = await self._node.call(endpoint, f"map/{request.map}/{request.operation}", *values)
+                result = await self._node.call(endpoint, build_handler_name(request.map, request.operation), *values)
             except CallError as error:
                 if isinstance(error, RemoteError) and error.type_name == "KeyError":
                     raise _NotFoundError(f"the map {request.map!r} has no key {error.detail}") from None

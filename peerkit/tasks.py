@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
+
+from peerkit.log_queue import deferred_logging
+from peerkit.logs import Logger
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+#: How long a stopping member waits for a task to handle its cancellation.
+_CANCELLATION_SECONDS: Final = 0.1
 
 
 class WorkerPool(ThreadPoolExecutor):
@@ -78,13 +84,26 @@ def is_async_callable(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
-def must_propagate(error: BaseException) -> bool:
-    """Return True if ``error`` is meant for the current task or program, rather than a failure of the code it ran."""
+def must_propagate(error: BaseException, task: asyncio.Task[Any] | None) -> bool:
+    """Return True if ``error`` is meant for ``task`` or for the program, rather than a failure of the code it ran."""
+    if task is None or asyncio.current_task(task.get_loop()) is not task:
+        return True  # The task is not running, so its coroutine is being closed.
     if isinstance(error, asyncio.CancelledError):
-        task = asyncio.current_task()
-        return task is not None and task.cancelling() > 0
-    is_ctrl_c = isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
-    return is_ctrl_c or isinstance(error, GeneratorExit)
+        return task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+
+
+async def finish_or_cancel(tasks: Collection[asyncio.Task[None]], grace_seconds: float, logger: Logger) -> None:
+    """Wait for the application's ``tasks``. Log and cancel those that are still running after ``grace_seconds``."""
+    if not tasks:
+        return
+    _, pending = await asyncio.wait(tasks, timeout=grace_seconds)
+    for task in pending:
+        with deferred_logging():
+            logger.warning("the task %r is still running after shutdown_grace_seconds", task.get_name())
+        task.cancel()
+    if pending:
+        await asyncio.wait(pending, timeout=_CANCELLATION_SECONDS)
 
 
 async def run_to_completion(step: Awaitable[object]) -> None:

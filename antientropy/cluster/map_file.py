@@ -2,6 +2,8 @@
 
 SQLite does the locking and the crash recovery. No process owns any part of the file, so processes can come and go
 freely. It uses the rollback journal, because a damaged write-ahead log would lose its last commits without an error.
+
+The file is created with all rows of the map in it, so one that exists never holds just the first part of a copy.
 """
 
 from __future__ import annotations
@@ -40,41 +42,54 @@ def _compute_rank(row: Row) -> bytes:
     return row.version.to_bytes(_VERSION_BYTES, "big") + row.digest
 
 
-def _create_file(path: Path, cluster_name: str) -> None:
-    """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=path.parent) as directory:
-        draft = Path(directory, path.name)
-        with closing(sqlite3.connect(draft)) as connection, connection:
-            connection.executescript(_CREATE)
-            connection.execute("INSERT INTO cluster VALUES (?)", [cluster_name])
-        with suppress(FileExistsError):
-            path.hardlink_to(draft)
+def _insert_rows(connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
+    connection.executemany(_SAVE, ({"key": row.key, "rank": _compute_rank(row), "value": row.value} for row in rows))
 
 
 class MapFile:
-    """One process's connection to the file of a map, which is created if necessary. All methods raise ``MapError``.
-
-    Attributes:
-        was_complete: Whether a member has ever saved the whole map here, and not just the first part of a copy.
-    """
+    """One process's connection to the file of a map. All methods raise ``MapError``."""
 
     def __init__(self, path: Path, cluster_name: str) -> None:
-        self._path = path
+        self.is_open = False
+        self._path, self._cluster_name = path, cluster_name
+        self._connection: sqlite3.Connection
         self._last_sequence = 0
+
+    def exists(self) -> bool:
+        """Return True if the file exists. A directory that cannot be read is an error."""
+        with self._translate_errors("open"), suppress(FileNotFoundError):
+            self._path.lstat()
+            return True
+        return False
+
+    def create(self, rows: Iterable[Row]) -> None:
+        """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
+        with self._translate_errors("create"):
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            with TemporaryDirectory(dir=self._path.parent) as directory:
+                draft = Path(directory, self._path.name)
+                with closing(sqlite3.connect(draft)) as connection, connection:
+                    connection.executescript(_CREATE)
+                    connection.execute("INSERT INTO cluster VALUES (?)", [self._cluster_name])
+                    _insert_rows(connection, rows)
+                with suppress(FileExistsError):
+                    self._path.hardlink_to(draft)
+
+    def open(self) -> None:
+        """Connect to the existing file, and check it."""
         with self._translate_errors("open"):
-            if not path.exists():
-                _create_file(path, cluster_name)
+            uri = f"{self._path.as_uri()}?mode=rw"
             self._connection = sqlite3.connect(
-                path, _LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False
+                uri, _LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
             )
             try:
-                self.was_complete = self._prepare(cluster_name)
+                self._prepare(self._cluster_name)
             except BaseException:
                 self._connection.close()
                 raise
+        self.is_open = True
 
-    def _prepare(self, cluster_name: str) -> bool:
+    def _prepare(self, cluster_name: str) -> None:
         self._connection.execute("PRAGMA synchronous = EXTRA")
         ((verdict,),) = self._connection.execute("PRAGMA integrity_check(1)")
         if verdict != "ok":
@@ -83,8 +98,6 @@ class MapFile:
             raise self._describe_damage("it is empty, or is not the file of a map")
         if not self._connection.execute("SELECT 1 FROM cluster WHERE name = ?", [cluster_name]).fetchall():
             raise MapError("storage", f"{self._path} does not belong to the cluster {cluster_name!r}; use another path")
-        ((user_version,),) = self._connection.execute("PRAGMA user_version")
-        return bool(user_version)
 
     def read_new_rows(self) -> list[Row]:
         """Return the rows that any process has saved since the last call."""
@@ -105,19 +118,13 @@ class MapFile:
 
     def save(self, rows: Iterable[Row]) -> None:
         """Save those ``rows`` that win over the saved ones, in one durable transaction."""
-        records = ({"key": row.key, "rank": _compute_rank(row), "value": row.value} for row in rows)
         with self._translate_errors("write"), self._connection:
-            self._connection.executemany(_SAVE, records)
-
-    def mark_complete(self) -> None:
-        """Record that the whole map has been saved."""
-        if not self.was_complete:
-            with self._translate_errors("write"):
-                self._connection.execute("PRAGMA user_version = 1")
+            _insert_rows(self._connection, rows)
 
     def close(self) -> None:
-        """Close the connection."""
-        self._connection.close()
+        """Close the connection, if there is one."""
+        if self.is_open:
+            self._connection.close()
 
     def _describe_damage(self, detail: object) -> MapError:
         return MapError(

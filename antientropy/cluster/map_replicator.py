@@ -8,9 +8,10 @@ These rules hold:
    covered. Members that agree therefore make no calls, and constant writes cannot postpone a repair.
 3. A pull descends both Merkle trees and fetches the rows that win. The peer keeps no session and may change meanwhile.
    The pull still gets every row that the peer had when it started, or a newer one.
-4. A member serves once it has pulled from a member that serves. Otherwise it needs evidence about every peer and seed:
-   it has pulled from it, or its map is closed and the last root that it has shown is covered. A member with a file
-   shows a root while its map is closed too. A member whose own file is complete waits only for live, silent peers.
+4. A member serves only a *complete* copy: one from its file, or from a peer that serves. Before that, it
+   pulls from every peer that replies, because its file may be old.
+5. A member creates an empty map only if the map exists nowhere. It is in no file if the cluster has no record of one
+   (see ``gossiper.core.saved_maps``). It is in no memory if every member and seed has replied so, or has no process.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from antientropy.cluster.map_file import MapFile
 from antientropy.cluster.map_table import CHUNK_ROWS, MapTable, encode_entries, encode_key
 from antientropy.cluster.ring import GONE_STATUSES
 from antientropy.core.diff.locator import LocateReply, Locator
@@ -39,8 +41,6 @@ from antientropy.replica.indexed import in_thread
 from gossiper import (
     AsyncGossiper,
     CallError,
-    EndpointView,
-    Gossiper,
     GossipError,
     LifecycleError,
     NotRunningError,
@@ -50,6 +50,7 @@ from gossiper import (
     UnreachableError,
 )
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.maps import OPEN_KEY_PREFIX, SAVED_KEY_PREFIX, SAVED_MAPS_MAX, OpenMap, build_handler_name
 from peerkit.tasks import WorkerPool, shield_quietly
 
 logger = get_logger(__name__)
@@ -62,19 +63,11 @@ _COVERED_ROOTS_MAX: Final = 1_024
 _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
-#: The root that a member shows for a file that it has not opened yet. It is never covered.
-_UNREAD_ROOT: Final = "unread"
 
 
-def announce_file(gossiper: AsyncGossiper | Gossiper, name: str) -> None:
-    """Show from a member's first message on that it has a file, so that no peer starts empty before that is opened."""
-    with suppress(LifecycleError):  # The first message has been sent.
-        gossiper.add_metadata({_build_gossip_key(name): f",{_UNREAD_ROOT}"})
-
-
-def _build_gossip_key(name: str) -> str:
-    """Return the key whose value is ``name,root`` while the map is open, and ``,root`` while it is only in a file."""
-    return f"SHARED_MAP_{token_of(name.encode()):016X}"
+def build_gossip_key(prefix: str, name: str) -> str:
+    """Return the key with ``prefix`` for the map ``name``, whose own characters may not be allowed in a key."""
+    return f"{prefix}{token_of(name.encode()):016X}"
 
 
 class _Description(NamedTuple):
@@ -105,22 +98,23 @@ class MapReplicator:
         on_change: Callable[[list[str]], None],
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        self.table: Final = MapTable(lambda *change: self.loop.call_soon_threadsafe(self._handle_change, *change))
+        self._file = None if path is None else MapFile(path, gossiper.config.cluster_name)
+        self.table: Final = MapTable(
+            self._file,
+            on_change=lambda keys, root: self.loop.call_soon_threadsafe(self._handle_change, keys, root),
+            on_write=lambda chunks: self.loop.call_soon_threadsafe(self._queue_pushes, chunks),
+        )
         self.is_serving = False
         self.on_stop: Final = ExitStack()
         self._gossiper, self._name, self._clock, self._on_change = gossiper, name, clock, on_change
-        self._path = path
-        self._has_published = False
-        self._gossip_key = _build_gossip_key(name)
+        self._is_complete = False
+        self._open_key = build_gossip_key(OPEN_KEY_PREFIX, name)
+        self._saved_key = build_gossip_key(SAVED_KEY_PREFIX, name)
         self._random = Random(gossiper.config.random_seed)  # noqa: S311 - only chooses peers and salts
         self._started_at = [gossiper.generation, self.loop.time()]
         """A value that tells this run of the map from a later one at the same endpoint."""
         self._worker = WorkerPool(1, f"antientropy map {name}")
         self._covered_roots = deque[str](maxlen=_COVERED_ROOTS_MAX)
-        self._opening: asyncio.Future[bool]
-        """The loading of the file. Its result is whether the file has a map that was once complete."""
-        self._last_roots: dict[str, str] = {}
-        """The last root that each peer has shown during the start, by gossip or in a reply. See rule 4."""
         self._queues: dict[str, deque[bytes]] = {}
         """The chunks that wait for each peer to which a push is in flight."""
         self._pushes: set[asyncio.Task[None]] = set()
@@ -132,10 +126,6 @@ class MapReplicator:
 
     async def start(self, timeout_seconds: float) -> None:
         """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
-        # The file is queued first, so that no peer gets a reply from a copy that has not been loaded yet.
-        self._opening = self.loop.run_in_executor(
-            self._worker, self.table.open, self._path, self._gossiper.config.cluster_name
-        )
         try:
             self.add_handler("describe", self._describe)
             self.add_handler("push", self._receive)
@@ -143,10 +133,13 @@ class MapReplicator:
             self.add_handler("fetch", partial(self._run, self.table.fetch))
         except LifecycleError:
             raise LifecycleError(f"this member already has the map {self._name!r} open; share that object") from None
-        finally:
-            was_complete = await self._opening
-        await self._join(timeout_seconds, was_complete=was_complete)
-        await self._run(self.table.mark_complete)
+        await self._run(self.table.open)
+        await self._join(timeout_seconds)
+        if self._file is not None and not self._file.is_open:
+            self._check_saved_map_count()
+            await self._run(self._file.create, self.table.unsaved.values())
+            await self._load_file(self._file)
+        await self._run(self.table.sync_file)
         await self._publish_root()
         self._check_not_stopping()
         self.is_serving = True
@@ -155,7 +148,7 @@ class MapReplicator:
 
     def add_handler(self, operation: str, handler: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Handle the calls of ``operation`` on this map until it stops."""
-        name = f"map/{self._name}/{operation}"
+        name = build_handler_name(self._name, operation)
         self._gossiper.handler(name)(handler)
         self.on_stop.callback(self._gossiper.remove_handler, name)
 
@@ -178,11 +171,9 @@ class MapReplicator:
         await self._sync_file()  # The writes in progress are ahead of this in the worker's queue.
         await asyncio.gather(*self._pushes, return_exceptions=True)
         # A second map of the same name fails to start, and must leave the key of the first alone.
-        if self._has_published:
-            # Saved rows outlast the map, so their root stays without the name. Nobody may start empty because of them.
-            last_value = None if self._path is None else f",{self.table.root}"
+        if self._is_complete:
             with suppress(GossipError):
-                await self._gossiper.publish({self._gossip_key: last_value})
+                await self._gossiper.publish({self._open_key: None})
         self.on_stop.close()
         await in_thread(self._worker, self.table.close)
         self._worker.shutdown(wait=False)
@@ -197,7 +188,7 @@ class MapReplicator:
         return await in_thread(self._worker, function, *arguments)
 
     async def _call(self, peer: str, operation: str, *arguments: object) -> Any:
-        return await self._gossiper.call(peer, f"map/{self._name}/{operation}", *arguments)
+        return await self._gossiper.call(peer, build_handler_name(self._name, operation), *arguments)
 
     def _count(self, metric: str, amount: int = 1, **labels: str) -> None:
         self._gossiper.metrics.increment(f"antientropy_map_{metric}_total", amount, map=self._name, **labels)
@@ -215,12 +206,12 @@ class MapReplicator:
         await self._run(self.table.write, encoded, self._clock())
         self._count("writes", len(encoded))
 
-    def _handle_change(self, keys: list[str], root: str, chunks: list[bytes]) -> None:
+    def _handle_change(self, keys: list[str], root: str) -> None:
         self._on_change(keys)
         # Peers publish their roots late. Without the earlier ones, every write would make all members repair.
         self._covered_roots.append(root)
-        if not chunks:
-            return
+
+    def _queue_pushes(self, chunks: list[bytes]) -> None:
         # A member that has just opened the map has not been seen with its quiet key yet, so all members are called.
         for view in self._gossiper.members(alive=True):
             if view.endpoint == self._gossiper.endpoint:
@@ -249,7 +240,7 @@ class MapReplicator:
 
     async def _receive(self, *chunks: bytes) -> None:
         await self._run(self.table.receive, chunks)
-        if self._path is not None:
+        if self._file is not None:
             await self._sync_file()
 
     async def _sync_file(self) -> None:
@@ -269,6 +260,8 @@ class MapReplicator:
                 await self._sync_file()
                 await self._repair()
                 await self._publish_root()
+            except (NotRunningError, LifecycleError):
+                pass  # An operator may have disabled gossip. The next round tries again.
             except PublishError as error:
                 self._warn("publish", f"other members cannot repair from this one: {error}")
             except Exception:
@@ -276,7 +269,8 @@ class MapReplicator:
                 logger.exception("internal_error map=%s", self._name)
 
     async def _repair(self) -> None:
-        roots = {view.endpoint: self._get_published_root(view) for view in self._find_holders()}
+        views = self._gossiper.members(alive=True)
+        roots = {view.endpoint: OpenMap.parse(view.metadata.get(self._open_key, "")).root for view in views}
         peers = [peer for peer, root in roots.items() if root and root not in self._covered_roots]
         if not peers:
             return
@@ -290,26 +284,20 @@ class MapReplicator:
             self._warn(("repair", peer), f"cannot repair with {peer}: {error}")
 
     async def _publish_root(self) -> None:
-        root, self._has_published = self.table.root, True
+        root = self.table.root
         self._covered_roots.append(root)
+        await self._publish(self._open_key, OpenMap(self._name, root).format())
+
+    async def _publish(self, key: str, value: str) -> None:
         view = self._gossiper.member(self._gossiper.endpoint)
-        if view is None or view.get(self._gossip_key) != f"{self._name},{root}":
-            # An operator may have disabled gossip. The next round tries again.
-            with suppress(NotRunningError, LifecycleError):
-                await self._gossiper.publish({self._gossip_key: f"{self._name},{root}"})
-
-    def _find_holders(self) -> list[EndpointView]:
-        """Return the live members that have the map open."""
-        views = self._gossiper.members(alive=True)
-        return [view for view in views if view.metadata.get(self._gossip_key, "").startswith(self._name)]
-
-    def _get_published_root(self, view: EndpointView) -> str:
-        return view.metadata.get(self._gossip_key, "").rpartition(",")[2]
+        if view is None or view.get(key) != value:
+            await self._gossiper.publish({key: value})
 
     async def _describe(self) -> list[object]:
-        await shield_quietly(self._opening)  # A file that cannot be loaded must not be described as empty.
         is_serving = self.is_serving
-        return [self._started_at, await self._run(lambda: self.table.root), is_serving]
+        root = await self._run(lambda: self.table.root)
+        # Starting members would otherwise pass the remains of a lost map to each other, and never create a new one.
+        return [self._started_at, root if self._is_complete else "", is_serving]
 
     async def _describe_peer(self, peer: str) -> _Description:
         match await self._call(peer, "describe"):
@@ -353,57 +341,67 @@ class MapReplicator:
 
     # --- starting ---
 
-    async def _join(self, timeout_seconds: float, *, was_complete: bool) -> None:
+    async def _join(self, timeout_seconds: float) -> None:
+        """Get a complete copy, or create the map. See rules 4 and 5."""
+        await self._load_file_if_present()
         peers = [view.endpoint for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
         problems = [f"the first attempt to ask {', '.join([*peers, 'the seeds'])} has not finished"]
         try:
             async with asyncio.timeout(timeout_seconds):
-                while problems := await self._try_to_join(was_complete=was_complete):  # noqa: ASYNC110 - retries
+                while problems := await self._try_to_join():
                     await asyncio.sleep(self._gossiper.config.interval_seconds)
+                    await self._load_file_if_present()  # Another process may have created it.
         except TimeoutError:
-            raise MapError(
-                "incomplete",
-                f"cannot get the map {self._name!r} within {timeout_seconds:g} s: {'; '.join(problems)}. Start these "
-                "members, or if they are gone for good, remove them from the cluster and from the seeds",
-            ) from None
+            message = f"cannot get the map {self._name!r} within {timeout_seconds:g} s: {'; '.join(problems)}"
+            raise MapError("incomplete", message) from None
+        self._is_complete = True
 
-    async def _try_to_join(self, *, was_complete: bool) -> list[str]:
+    async def _load_file_if_present(self) -> None:
+        if self._file is not None and not self._file.is_open and await self._run(self._file.exists):
+            await self._load_file(self._file)
+
+    async def _load_file(self, file: MapFile) -> None:
+        # The key comes first, so that peers do not replace a damaged file with an empty map.
+        await self._publish(self._saved_key, self._name)
+        await self._run(file.open)
+        await self._run(self.table.sync_file)
+        self._is_complete = True
+
+    def _find_saved_keys(self) -> set[str]:
+        return {key for view in self._gossiper.members() for key in view.metadata if key.startswith(SAVED_KEY_PREFIX)}
+
+    def _check_saved_map_count(self) -> None:
+        keys = self._find_saved_keys()
+        if self._saved_key not in keys and len(keys) >= SAVED_MAPS_MAX:
+            raise MapError("limit", f"cannot save the map {self._name!r}: a cluster can save {SAVED_MAPS_MAX} maps")
+
+    async def _try_to_join(self) -> list[str]:
         """Pull from every member that replies, and return the reasons why this one must not serve yet."""
-        gossiper, views = self._gossiper, self._gossiper.members()
-        self._record_roots(views)
+        gossiper = self._gossiper
+        views = [view for view in gossiper.members() if view.status not in GONE_STATUSES]
         alive = {view.endpoint for view in views if view.alive}
-        running = {view.endpoint for view in views if view.status not in {*GONE_STATUSES, Status.SHUTDOWN}}
-        # A seed that starts during a partition knows no members, although the other seeds may have the map.
-        others = {*self._last_roots, *gossiper.info().seeds} - running
+        running = {view.endpoint for view in views if view.status != Status.SHUTDOWN}
+        # A member whose gossip is disabled looks as if it had stopped. A seed that starts during a partition knows no
+        # members, although the other seeds may have the map.
+        others = {view.endpoint for view in views if self._open_key in view.metadata} | set(gossiper.info().seeds)
         errors: dict[str, Exception] = {}
-        for group in (running, others):
+        for group in (running, others - running):
             has_source, group_errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
             if has_source:
                 return []
             errors |= group_errors
-        possibly_open = {peer for peer, error in errors.items() if not _proves_closed_map(error, alive)}
-        problems = [
-            f"{peer} may have entries ({error})"
-            for peer, error in errors.items()
-            if peer in possibly_open or self._has_shown_unknown_rows(peer)
-        ]
-        # Otherwise one machine that stays off would keep the whole cluster from restarting.
-        if problems and was_complete and not any(map(gossiper.is_alive, possibly_open)):
-            self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems)}")
-            return []
+        silent_peers = [peer for peer, error in errors.items() if not _proves_closed_map(error, alive)]
+        problems = [f"{peer} may have entries, so start it or remove it ({errors[peer]})" for peer in silent_peers]
+        if self._is_complete:
+            # Otherwise one machine that stays off would keep the whole cluster from restarting.
+            if problems and not any(map(gossiper.is_alive, silent_peers)):
+                self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems)}")
+                return []
+        elif self._saved_key in self._find_saved_keys():
+            problems.append("it has been saved, but no member has it open, so start a member that has its file")
+        elif self.table.root:
+            problems.append("only a part of it has arrived")
         return problems
-
-    def _record_roots(self, views: Iterable[EndpointView]) -> None:
-        """Remember the published roots, because a peer that restarts may lack its key until it opens the map."""
-        for view in views:
-            if view.status in GONE_STATUSES:
-                self._last_roots.pop(view.endpoint, None)
-            elif self._gossip_key in view.metadata:
-                self._last_roots[view.endpoint] = self._get_published_root(view)
-
-    def _has_shown_unknown_rows(self, peer: str) -> bool:
-        root = self._last_roots.get(peer)
-        return bool(root) and root not in self._covered_roots
 
     async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
         """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
@@ -415,7 +413,6 @@ class MapReplicator:
             try:
                 if isinstance(reply, BaseException):
                     raise reply
-                self._last_roots[peer] = reply.root
                 await self._pull(peer, reply)
                 has_source |= reply.is_serving
             except (CallError, PeerMessageError) as error:

@@ -13,13 +13,13 @@ One worker thread calls all methods. Any thread may read ``values`` and ``root``
 
 from __future__ import annotations
 
+import marshal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import reduce
 from itertools import groupby
 from operator import xor
-from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -47,9 +47,14 @@ _CHUNK_BYTES: Final = 512 * 1024
 
 @dataclass(frozen=True, slots=True)
 class MutableValue:
-    """An encoded list or dictionary. It is decoded for each read, so that no reader can change the map."""
+    """A list or dictionary, which is rebuilt for each read so that no reader can change the map."""
 
     data: bytes
+    """The value in the format of ``marshal``, which loads several times faster than JSON."""
+
+    def copy(self) -> Any:
+        """Return a new copy of the value."""
+        return marshal.loads(self.data)  # noqa: S302 - this process has produced the data
 
 
 def encode_key(key: str) -> bytes:
@@ -83,7 +88,7 @@ def _decode_entry(row: Row) -> tuple[str, Any]:
         raise ValueError("its key has no prefix, or its value is too large")
     value = None if row.deleted else decode_value(row.value)
     key = row.key.removeprefix(_KEY_PREFIX).decode(errors="surrogatepass")
-    return key, MutableValue(row.value) if isinstance(value, list | dict) else value
+    return key, MutableValue(marshal.dumps(value)) if isinstance(value, list | dict) else value
 
 
 def _encode_chunks(rows: Iterable[Row]) -> Iterator[bytes]:
@@ -110,37 +115,32 @@ class MapTable:
     """The entries of a map on one member.
 
     Args:
-        on_change: A function that receives the keys that have changed, the new ``root``, and the chunks to push if the
-            write was local.
+        file: The file in which the rows are saved once it is open, if there is one.
+        on_change: A function that receives the keys that have changed, and the new ``root``.
+        on_write: A function that receives the chunks of a local write, for the peers.
 
     Attributes:
         values: The value of each key that is not deleted. Lists and dictionaries are a :class:`MutableValue`.
     """
 
-    def __init__(self, on_change: Callable[[list[str], str, list[bytes]], object]) -> None:
+    def __init__(
+        self,
+        file: MapFile | None,
+        on_change: Callable[[list[str], str], object],
+        on_write: Callable[[list[bytes]], object],
+    ) -> None:
         self.values: Final[dict[str, Any]] = {}
         self.store: Final = MemoryRowStore()
         self._replica = Replica(self.store, tree_depth=_TREE_DEPTH)
-        self._on_change = on_change
+        self._on_change, self._on_write = on_change, on_write
         self._digest = 0
-        self._file: MapFile | None = None
-        self._unsaved: dict[bytes, Row] = {}
+        self._file = file
+        self.unsaved: dict[bytes, Row] = {}
         """The rows from peers that the file may lack."""
 
-    def open(self, path: Path | None, cluster_name: str) -> bool:
-        """Load the file, if there is one, and return whether it has a map that was once complete."""
+    def open(self) -> None:
+        """Build the empty Merkle tree."""
         self._replica.open()
-        if path is None:
-            return False
-        self._file = MapFile(path, cluster_name)
-        self.sync_file()
-        return self._file.was_complete
-
-    def mark_complete(self) -> None:
-        """Save all rows, and record in the file that they are the whole map."""
-        if self._file is not None:
-            self.sync_file()
-            self._file.mark_complete()
 
     def close(self) -> None:
         """Close the file."""
@@ -176,38 +176,39 @@ class MapTable:
         chunks = list(_encode_chunks(sorted(rows, key=lambda row: row.token)))
         if self._file is not None:
             self._file.save(rows)
-        self._apply(rows, chunks)
+        self._apply(rows)
+        self._on_write(chunks)
 
     def receive(self, chunks: Iterable[bytes]) -> list[Row]:
         """Apply and return the rows in a peer's ``chunks``, or raise ``PeerMessageError`` and apply none."""
         try:
             messages = [pb.RowColumns.FromString(chunk) for chunk in chunks]
             rows = [row for message in messages for row in codec.decode_rows(message, TokenRange.full())]
-            winners = self._apply(rows, [])
+            winners = self._apply(rows)
         except (DecodeError, TypeError, ValueError) as error:
             raise PeerMessageError(f"invalid row of a map: {error}") from error
         if self._file is not None:
-            self._unsaved.update(winners)
+            self.unsaved.update(winners)
         return rows
 
     def sync_file(self) -> None:
         """Load what other processes have saved, and save what only peers have sent. This may raise ``MapError``."""
         self._load_new_rows()
-        if self._file is not None and self._unsaved:
-            self._file.save(self._unsaved.values())
-            self._unsaved.clear()
+        if self._file is not None and self._file.is_open and self.unsaved:
+            self._file.save(self.unsaved.values())
+            self.unsaved.clear()
 
     def _load_new_rows(self) -> None:
-        if self._file is None:
+        if self._file is None or not self._file.is_open:
             return
         # A process may have been killed between saving a write and pushing it.
         rows = self._file.read_new_rows()
-        self._apply(rows, [])
+        self._apply(rows)
         for row in rows:
-            if self._unsaved.get(row.key) == row:
-                del self._unsaved[row.key]
+            if self.unsaved.get(row.key) == row:
+                del self.unsaved[row.key]
 
-    def _apply(self, rows: Iterable[Row], chunks: list[bytes]) -> dict[bytes, Row]:
+    def _apply(self, rows: Iterable[Row]) -> dict[bytes, Row]:
         """Apply those ``rows`` that win, and return them by key."""
         winners: dict[bytes, Row] = {}
         for row in rows:
@@ -228,7 +229,7 @@ class MapTable:
             elif key in self.values:
                 del self.values[key]
                 changed_keys.append(key)
-        self._on_change(changed_keys, self.root, chunks)
+        self._on_change(changed_keys, self.root)
         return winners
 
     # --- repair ---

@@ -14,19 +14,20 @@ import re
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
+from contextlib import suppress
 from heapq import nsmallest
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 from weakref import WeakSet
 
-from antientropy.cluster.map_replicator import MapReplicator, announce_file
+from antientropy.cluster.map_replicator import MapReplicator, build_gossip_key
 from antientropy.cluster.map_table import MutableValue
 from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
+from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
-from peerkit.tasks import is_async_callable, must_propagate
-from peerkit.values import decode_value
+from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate
 
 logger = get_logger(__name__)
 
@@ -83,8 +84,10 @@ class _MapBase(Mapping[str, Any]):
             raise ValueError(f"invalid map name {name!r}: expected a letter or digit, then up to 63 of those or ._-")
         self._name, self._clock = name, clock
         self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
-        if self._path is not None and os.path.exists(self._path):  # noqa: PTH110 - the start reports any error
-            announce_file(gossiper, name)
+        if self._path is not None and os.path.lexists(self._path):
+            # After a restart of the whole cluster, no peer may create an empty map before this file has been opened.
+            with suppress(LifecycleError):  # The gossiper is running already, so the map's start publishes the key.
+                gossiper.add_metadata({build_gossip_key(SAVED_KEY_PREFIX, name): name})
         self._replicator: MapReplicator | None = None
         self._watchers = WeakSet[_Watcher]()
         self._callbacks: list[Callable[[MapChange], object]] = []
@@ -108,7 +111,7 @@ class _MapBase(Mapping[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         value = self._get_replicator().table.values[key]
-        return decode_value(value.data) if type(value) is MutableValue else value
+        return value.copy() if type(value) is MutableValue else value
 
     def __contains__(self, key: object) -> bool:
         return key in self._get_replicator().table.values
@@ -126,9 +129,7 @@ class _MapBase(Mapping[str, Any]):
             A dictionary that later writes do not change.
         """
         values = self._get_replicator().table.values.copy()
-        return {
-            key: decode_value(value.data) if type(value) is MutableValue else value for key, value in values.items()
-        }
+        return {key: value.copy() if type(value) is MutableValue else value for key, value in values.items()}
 
     def items(self) -> ItemsView[str, Any]:
         """List the entries.
@@ -314,10 +315,8 @@ class AsyncSharedMap(_MapBase):
         A callback that is still running after the member's ``shutdown_grace_seconds`` is cancelled.
         """
         await self._stop()
-        if tasks := set(self._callback_tasks) - {asyncio.current_task()}:
-            _, late_tasks = await asyncio.wait(tasks, timeout=self._gossiper.config.shutdown_grace_seconds)
-            for task in late_tasks:
-                task.cancel()
+        tasks = [task for task in self._callback_tasks if task is not asyncio.current_task()]
+        await finish_or_cancel(tasks, self._gossiper.config.shutdown_grace_seconds, logger)
 
     async def set(self, key: str, value: Any) -> None:
         """Set one entry, as :meth:`update` does.
@@ -371,15 +370,17 @@ class AsyncSharedMap(_MapBase):
 
     def _start_callbacks(self) -> None:
         while self._callbacks:
-            self._callback_tasks.append(asyncio.create_task(self._run_callback(self._callbacks.pop(0))))
+            work = self._run_callback(self._callbacks.pop(0))
+            self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
 
     async def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
+        task = asyncio.current_task()
         async for change in self._watch():
             try:
                 if inspect.isawaitable(result := callback(change)):
                     await result
             except BaseException as error:
-                if must_propagate(error):
+                if must_propagate(error, task):
                     raise
                 logger.exception("a callback of the map %s failed", self._name)
 

@@ -67,10 +67,6 @@ MANAGED_KEYS: Final = frozenset(
     }
 )
 
-#: The prefix of the keys that hold ``name,root`` for each shared map. They are quiet, as every write changes a root.
-#: The name is empty if the map is closed, but its rows are still on the member's disk.
-MAP_KEY_PREFIX: Final = "SHARED_MAP_"
-
 #: The syntax of an application's keys, for error messages.
 KEY_SYNTAX: Final = f"a lowercase letter followed by letters, digits or ._:/-, and at most {KEY_BYTES_MAX} bytes"
 _USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._:/-]*")

@@ -15,6 +15,7 @@ The engine delegates to these modules:
 * ``identity`` manages the local generation and the removal of nodes.
 * ``election`` and ``owners`` decide which member leads a role and which owns a key.
 * ``scheduler`` decides when a leader runs its job.
+* ``saved_maps`` remembers which shared maps exist in files.
 * ``diagnostics`` warns about network and configuration problems between running nodes.
 """
 
@@ -93,6 +94,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.owners import Owners
 from gossiper.core.quarantine import SavedPeer
+from gossiper.core.saved_maps import SavedMaps
 from gossiper.core.scheduler import Scheduler
 from gossiper.core.startup.identity import JoinRequest
 from gossiper.core.startup.search import Search
@@ -172,6 +174,7 @@ class GossipEngine:
         self.owners = Owners(self.state, self.lifecycle)
         self.leadership = Leadership(self.state, self.local, self.lifecycle, rng, min_members=config.min_members)
         self.scheduler = Scheduler(self.state, self.local, self.leadership, config.saved_runs)
+        self._saved_maps = SavedMaps(self.state, self.local)
         digests = DigestExchange(self.state, self.detection, rng)
         former_peers = {peer.endpoint: peer.host_id for peer in config.saved_peers if peer.endpoint in self.state.table}
         self.search = Search(self.state, self.lifecycle, digests, config.join, former_peers)
@@ -254,6 +257,8 @@ class GossipEngine:
         changes = self.state.table.drain_events()
         leader_changes, role_effects = self._update_roles(event, changes)
         effects += role_effects
+        self._saved_maps.handle_events(changes)
+        self._saved_maps.publish()
         changes += self.state.table.drain_events()  # A claim is a change too, and is pushed in the same rumour.
         self.owners.handle_events(changes)
         effects += self._spread_changes(event, changes)
@@ -471,6 +476,7 @@ class GossipEngine:
         changes = self.state.table.drain_events()
         self.leadership.handle_events(changes)
         self.scheduler.handle_events(changes)
+        self._saved_maps.handle_events(changes)
         return [*(Notify(change) for change in changes if not self._is_about_own_address(change)), *effects]
 
     def _is_about_own_address(self, event: Event) -> bool:

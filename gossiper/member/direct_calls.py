@@ -189,10 +189,11 @@ def _run_blocking_handler(handler: Callable[..., object], request: CallRequest) 
 
 
 async def _run_async_handler(handler: Callable[..., Any], request: CallRequest) -> CallResponse:
+    task = asyncio.current_task()
     try:
         return _describe_result(await handler(*map(decode_value, request.arguments)))
     except BaseException as error:
-        if must_propagate(error):
+        if must_propagate(error, task):
             raise
         return _describe_exception(error)
 
@@ -204,7 +205,11 @@ def _describe_result(result: object) -> CallResponse:
 
 def _describe_exception(error: BaseException) -> CallResponse:
     logger.debug("a handler failed", exc_info=error)
-    detail = str(error)[:_DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    try:
+        text = str(error)
+    except BaseException:  # noqa: BLE001 - this is the application's code too
+        text = "its message cannot be formatted"
+    detail = text[:_DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
     return CallResponse(outcome=CallResponse.OUTCOME_RAISED, type_name=type(error).__name__, detail=detail)
 
 

@@ -32,7 +32,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
-from peerkit.tasks import is_async_callable
+from peerkit.tasks import finish_or_cancel, is_async_callable
 
 logger = get_logger(__name__)
 
@@ -40,8 +40,6 @@ logger = get_logger(__name__)
 PERIOD_SECONDS_MAX: Final = 366 * 86_400
 #: The number of fields in a cron expression.
 _CRON_FIELD_COUNT: Final = 5
-#: How long a stopping member waits for a task to handle its cancellation.
-_CANCELLATION_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -342,14 +340,8 @@ class TaskJobs(_Jobs):
     async def _wait(self, tasks: list[asyncio.Task[None]]) -> None:
         loop = asyncio.get_running_loop()
         others = [task for task in tasks if self._tasks[task] is not self._stopping_job]
-        if others := [task for task in others if task.get_loop() is loop and not task.done()]:
-            _, pending = await asyncio.wait(others, timeout=self._runner.config.shutdown_grace_seconds)
-            for task in pending:
-                with deferred_logging():
-                    logger.warning("the task %r is still running after shutdown_grace_seconds", task.get_name())
-                task.cancel()
-            if pending:
-                await asyncio.wait(pending, timeout=_CANCELLATION_SECONDS)
+        others = [task for task in others if task.get_loop() is loop and not task.done()]
+        await finish_or_cancel(others, self._runner.config.shutdown_grace_seconds, logger)
 
 
 async def _cancel(tasks: set[asyncio.Task[None]]) -> None:

@@ -23,6 +23,7 @@ from tests.simulation.violation import Violation
 
 #: A key that is written once, and reaches every directory before the first fault.
 _ANCHOR: Final = "anchor"
+_WITNESS: Final = "127.0.0.8:7000"
 _SETTLE_SECONDS: Final = 120.0
 
 
@@ -70,13 +71,16 @@ class MapSimulation:
             for port in range(random.randint(1, 2))
         }
         """The machine of each endpoint."""
-        self._cluster = MemoryCluster(seed=seed, seeds=tuple(self.machines))
         self._keys = [f"key {number}" for number in range(random.choice([1, 3, 8]))]
         self._workers: dict[str, Worker] = {}
         self._stopped: dict[str, AsyncGossiper] = {}
         self._history: list[Write] = []
         self._has_anchor = False
         """Whether every running worker must have the anchor."""
+        self._has_witness = any(machine.path for machine in machines) and random.random() < 0.5
+        """Whether a seed without the map keeps running, so that the cluster never forgets the saved anchor."""
+        seeds = (*self.machines, _WITNESS) if self._has_witness else tuple(self.machines)
+        self._cluster = MemoryCluster(seed=seed, seeds=seeds)
 
     @property
     def message_count(self) -> int:
@@ -92,6 +96,8 @@ class MapSimulation:
             [self._write] * 8 + [self._start_some] * 3 + [self._heal] + random.sample(faults, random.randint(2, 8))
         )
         async with self._cluster:
+            if self._has_witness:
+                await self._cluster.start_node(_WITNESS)
             await self._start_all()
             await self._write(_ANCHOR)
             await self._converge()
@@ -192,8 +198,8 @@ class MapSimulation:
             self._stopped[endpoint] = member
             await self._cluster.kill(member)
             return
-        # Once all workers have died, one without a directory cannot know what the others have saved.
-        if not self._workers and machine.path is None and _ANCHOR not in shared:
+        # Once all members have died, one without a directory cannot know what the others have saved.
+        if not self._workers and not self._has_witness and machine.path is None and _ANCHOR not in shared:
             self._has_anchor = False
         self._workers[endpoint] = Worker(machine, member, shared, set(machine.saved))
 

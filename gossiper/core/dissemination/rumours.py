@@ -21,7 +21,7 @@ from itertools import chain, islice
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import MAP_KEY_PREFIX, ApplicationState
+from gossiper.core.application_states import ApplicationState
 from gossiper.core.effects import Count, Effect, Send, Warn
 from gossiper.core.events import (
     EndpointDead,
@@ -50,6 +50,7 @@ from gossiper.core.state import ClusterState
 from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
+from peerkit.maps import OPEN_KEY_PREFIX
 
 #: The number of neighbors to which each node pushes an update.
 FANOUT: Final = 4
@@ -283,7 +284,7 @@ class RumourQueue:
         if not URGENT_KEYS.isdisjoint(change.keys):
             return _Entry(is_urgent=True)
         is_local = change.endpoint == self._state.endpoint
-        is_quiet = all(key in self._quiet_keys or key.startswith(MAP_KEY_PREFIX) for key in change.keys)
+        is_quiet = all(key in self._quiet_keys or key.startswith(OPEN_KEY_PREFIX) for key in change.keys)
         if is_local and not is_quiet:
             # The delta starts where the last rumour ended, and so includes the quiet changes since then.
             base_version = min(self._pushed_version, change.old.states_version)

@@ -17,6 +17,7 @@ import pytest
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
+from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 
 
 class Maps:
@@ -143,7 +144,7 @@ async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None
     await (await maps.open(0)).set("key", 1)
     maps.isolate(0)
     b = AsyncSharedMap(maps.members[1], "flags", path=maps.path)
-    for _ in range(2):  # The file that the first attempt has created is not a complete map either.
+    for _ in range(2):  # The first attempt must not leave a file that the second takes for the map.
         await expect_error("incomplete", b.start())
     with pytest.raises(NotRunningError):
         b.get("key")
@@ -170,6 +171,56 @@ async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps:
     await maps.cluster.stop(maps.members[0])
     await expect_error("incomplete", maps.open(1))
     assert await maps.open(2, path=maps.path) == await maps.open(1) == {"key": 1}
+
+
+@in_cluster
+async def test_saved_map_is_remembered_after_every_member_has_been_replaced(maps: Maps) -> None:
+    await (await maps.open(0, path=maps.path / "saved")).set("key", 1)
+    for old_member in list(maps.members):
+        await maps.cluster.stop(old_member)
+        member = await maps.cluster.restart(old_member)
+        await maps.cluster.converged()
+    await expect_error("incomplete", maps.open(member))
+    await expect_error("incomplete", maps.open(member, path=maps.path / "new"))
+    assert await maps.open(member, path=maps.path / "saved") == {"key": 1}
+
+
+@in_cluster
+async def test_saved_map_is_remembered_after_its_member_has_left(maps: Maps) -> None:
+    async with AsyncSharedMap(maps.members[1], "flags", path=maps.path / "lost") as flags:
+        await flags.set("key", 1)
+    await maps.members[1].leave()
+    await expect_error("incomplete", maps.open(0, path=maps.path))
+    # The guide's way to accept the loss is to create an empty file outside the cluster.
+    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path):
+        pass
+    assert await maps.open(0, path=maps.path) == {}
+
+
+@in_cluster
+async def test_new_file_has_the_whole_map(maps: Maps) -> None:
+    await (await maps.open(0)).update(entries := {str(number): number for number in range(3_000)})
+    await maps.open(1, path=maps.path)
+    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path) as saved:
+        assert saved == entries
+
+
+@in_cluster
+async def test_map_without_a_file_ends_with_its_last_member(maps: Maps) -> None:
+    await (await maps.open(0)).set("key", 1)
+    await asyncio.sleep(5)
+    await maps.cluster.kill(maps.members[0])
+    assert await maps.open(1) == {}
+
+
+@in_cluster
+async def test_map_that_the_cluster_could_not_remember_is_not_saved(maps: Maps) -> None:
+    await maps.members[0].publish({f"{SAVED_KEY_PREFIX}{number}": "old" for number in range(SAVED_MAPS_MAX + 9)})
+    await asyncio.sleep(5)
+    view = maps.members[0].member(maps.members[1].endpoint)
+    assert view is not None
+    assert sum(key.startswith(SAVED_KEY_PREFIX) for key in view.metadata) == SAVED_MAPS_MAX
+    await expect_error("limit", maps.open(1, path=maps.path))
 
 
 @in_cluster
@@ -206,7 +257,7 @@ def test_file_is_announced_before_its_map_is_started(tmp_path: Path) -> None:
     with durable, Gossiper(GossipConfig.local(seeds=(durable.endpoint,))) as newcomer:
         newcomer.wait_settled()
         copy = SharedMap(newcomer, "flags")
-        with pytest.raises(MapError, match=durable.endpoint):
+        with pytest.raises(MapError, match="saved"):
             copy.start(timeout_seconds=1)
         with saved, copy:
             assert copy == {"key": 1}
@@ -236,13 +287,10 @@ def test_seed_under_another_name_does_not_prevent_the_first_start() -> None:
 
 
 @in_cluster
-async def test_damaged_file_is_not_described_as_empty(maps: Maps) -> None:
+async def test_damaged_file_is_not_taken_for_an_empty_map(maps: Maps) -> None:
     (maps.path / "flags.sqlite3").write_bytes(b"damaged" * 1_000)
-    start = asyncio.create_task(expect_error("storage", maps.open(0, path=maps.path)))
-    await asyncio.sleep(0)
-    with pytest.raises(RemoteError):
-        await maps.members[0].call(maps.members[0].endpoint, "map/flags/describe")
-    await start
+    await expect_error("storage", maps.open(0, path=maps.path))
+    await expect_error("incomplete", maps.open(1))
 
 
 @in_cluster
@@ -268,7 +316,7 @@ async def test_no_callback_outlives_the_stop(maps: Maps) -> None:
     await flags.set("key", 1)
     await asyncio.sleep(1)
     await flags.stop()
-    await asyncio.wait_for(ended.wait(), 1)
+    assert ended.is_set()
 
 
 @in_cluster

@@ -114,6 +114,33 @@ async def test_each_failure_has_its_own_error(
         assert a.metrics.value("gossiper_calls_total", outcome=outcome) == count
 
 
+class UnprintableError(Exception):
+    def __str__(self) -> str:
+        raise SystemExit
+
+
+@in_cluster
+async def test_any_exception_is_a_remote_error(
+    cluster: MemoryCluster, a: AsyncGossiper, b: AsyncGossiper, *_: Any
+) -> None:
+    errors = [UnprintableError, GeneratorExit, asyncio.CancelledError, BaseException]
+
+    @b.handler("blocking")
+    def fail(index: int) -> None:
+        raise errors[index]
+
+    @b.handler("async")
+    async def fail_later(index: int) -> None:
+        await asyncio.sleep(0)
+        fail(index)
+
+    for name in ("blocking", "async"):
+        for index, error in enumerate(errors):
+            with pytest.raises(RemoteError) as remote:
+                await a.call(b.endpoint, name, index)
+            assert remote.value.type_name == error.__name__
+
+
 @in_cluster
 async def test_name_has_one_handler(cluster: MemoryCluster, a: AsyncGossiper, *_: Any) -> None:
     with pytest.raises(LifecycleError):

@@ -1,0 +1,44 @@
+"""The cluster's record of the shared maps that exist in files.
+
+A file outlives the gossip state of its process, which is lost when another process takes the port or the member is
+forgotten. A newcomer would then start with an empty map. Every member therefore publishes the ``SAVED_MAP_`` keys that
+it has seen on any peer. They form a grow-only set, which lasts as long as some member is running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from gossiper.core.events import Event
+from gossiper.core.identity.local import LocalEndpoint
+from gossiper.core.state import ClusterState
+from gossiper.errors import PublishError
+from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
+
+
+class SavedMaps:
+    """Copies the keys of saved maps from the states of peers to the local one."""
+
+    def __init__(self, state: ClusterState, local: LocalEndpoint) -> None:
+        self._state, self._local = state, local
+        self._names: dict[str, str] = {}
+        """The name of each saved map, by its key."""
+
+    def handle_events(self, events: Iterable[Event]) -> None:
+        """Read the keys of the members that have changed."""
+        for event in events:
+            member = self._state.table.get(getattr(event, "endpoint", ""))
+            if member is None:
+                continue
+            for key, value in member.values.items():
+                if key.startswith(SAVED_KEY_PREFIX) and not value.deleted and len(self._names) < SAVED_MAPS_MAX:
+                    self._names.setdefault(key, value.value)
+
+    def publish(self) -> None:
+        """Publish the keys that the local state lacks."""
+        local = self._state.table.local
+        missing = {key: name for key, name in self._names.items() if local.get(key) is None}
+        if missing and not (self._local.stopped or local.is_stopped):
+            with suppress(PublishError):  # The application has filled its metadata. A later call tries again.
+                self._local.publish_managed(missing)
