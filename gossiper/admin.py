@@ -128,6 +128,12 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
         except (ValueError, PublishError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        except RemoteError as error:
+            await context.abort(grpc.StatusCode.ABORTED, error.detail)
+        except CallError as error:
+            outcome = "may have been executed" if error.may_have_run else "was not executed"
+            message = f"it got no result from {error.endpoint}, and the request {outcome}"
+            await context.abort(grpc.StatusCode.UNAVAILABLE, message)
         except GossipError as error:
             await context.abort(grpc.StatusCode.INTERNAL, str(error))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple, Self
 
 #: The prefix of the key whose value is an :class:`OpenMap`. It is a quiet key, because every write changes the root.
-OPEN_KEY_PREFIX: Final = "SHARED_MAP_"
+OPEN_KEY_PREFIX: Final = "OPEN_MAP_"
 #: The prefix of the key that records that some member has saved a map. Its value is the name. All members copy it.
 SAVED_KEY_PREFIX: Final = "SAVED_MAP_"
 #: The number of saved maps that a cluster remembers. Each takes one key in the metadata of every member.

@@ -56,11 +56,27 @@ class MapFile:
         self._last_sequence = 0
 
     def exists(self) -> bool:
-        """Return True if the file exists. A directory that cannot be read is an error."""
-        with self._translate_errors("open"), suppress(FileNotFoundError):
-            self._path.lstat()
-            return True
-        return False
+        """Return True if the file exists. An unreadable directory is an error, and so is another cluster's file."""
+        with self._translate_errors("open"):
+            try:
+                self._path.lstat()
+            except FileNotFoundError:
+                return False
+        # A file that is locked or damaged may be this cluster's. It is checked in full when it is opened.
+        with suppress(sqlite3.Error, UnicodeDecodeError), closing(self._connect(0.0)) as connection:
+            self._check_cluster(connection)
+        return True
+
+    def _connect(self, lock_timeout_seconds: float) -> sqlite3.Connection:
+        uri = f"{self._path.as_uri()}?mode=rw"
+        return sqlite3.connect(
+            uri, lock_timeout_seconds, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
+        )
+
+    def _check_cluster(self, connection: sqlite3.Connection) -> None:
+        name = self._cluster_name
+        if not connection.execute("SELECT 1 FROM cluster WHERE name = ?", [name]).fetchall():
+            raise MapError("storage", f"{self._path} does not belong to the cluster {name!r}; use another path")
 
     def create(self, rows: Iterable[Row]) -> None:
         """Create the file atomically, unless another process is faster. An empty file is then always a damaged one."""
@@ -78,26 +94,22 @@ class MapFile:
     def open(self) -> None:
         """Connect to the existing file, and check it."""
         with self._translate_errors("open"):
-            uri = f"{self._path.as_uri()}?mode=rw"
-            self._connection = sqlite3.connect(
-                uri, _LOCK_TIMEOUT_SECONDS, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
-            )
+            self._connection = self._connect(_LOCK_TIMEOUT_SECONDS)
             try:
-                self._prepare(self._cluster_name)
+                self._prepare()
             except BaseException:
                 self._connection.close()
                 raise
         self.is_open = True
 
-    def _prepare(self, cluster_name: str) -> None:
+    def _prepare(self) -> None:
         self._connection.execute("PRAGMA synchronous = EXTRA")
         ((verdict,),) = self._connection.execute("PRAGMA integrity_check(1)")
         if verdict != "ok":
             raise self._describe_damage(verdict)
         if not self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'cluster'").fetchall():
             raise self._describe_damage("it is empty, or is not the file of a map")
-        if not self._connection.execute("SELECT 1 FROM cluster WHERE name = ?", [cluster_name]).fetchall():
-            raise MapError("storage", f"{self._path} does not belong to the cluster {cluster_name!r}; use another path")
+        self._check_cluster(self._connection)
 
     def read_new_rows(self) -> list[Row]:
         """Return the rows that any process has saved since the last call."""

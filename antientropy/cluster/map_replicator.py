@@ -12,6 +12,7 @@ These rules hold:
    pulls from every peer that replies, because its file may be old.
 5. A member creates an empty map only if the map exists nowhere. It is in no file if the cluster has no record of one
    (see ``gossiper.core.saved_maps``). It is in no memory if every member and seed has replied so, or has no process.
+   A seed that has just started may not know its cluster yet, so a member creates nothing in its first intervals.
 """
 
 from __future__ import annotations
@@ -61,6 +62,9 @@ T = TypeVar("T")
 _COVERED_ROOTS_MAX: Final = 1_024
 #: The number of chunks that may wait for one peer. Beyond that, the oldest are left to repair.
 _QUEUED_CHUNKS_MAX: Final = 1_024
+#: The number of gossip intervals in which a cluster finds a seed that has been replaced. Each interval brings two calls
+#: on average, so about one in 20,000 takes longer.
+_DISCOVERY_INTERVALS: Final = 5
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
 
@@ -73,8 +77,11 @@ def build_gossip_key(prefix: str, name: str) -> str:
 class _Description(NamedTuple):
     """The state of a peer's copy."""
 
+    endpoint: str
+    """The endpoint that the peer advertises. A seed may be called under another name."""
     started_at: object
     root: str
+    """The root, or an empty string if there is nothing to pull."""
     is_serving: bool
 
 
@@ -297,12 +304,12 @@ class MapReplicator:
         is_serving = self.is_serving
         root = await self._run(lambda: self.table.root)
         # Starting members would otherwise pass the remains of a lost map to each other, and never create a new one.
-        return [self._started_at, root if self._is_complete else "", is_serving]
+        return [self._gossiper.endpoint, self._started_at, root if self._is_complete else "", is_serving]
 
     async def _describe_peer(self, peer: str) -> _Description:
         match await self._call(peer, "describe"):
-            case [started_at, str(root), bool(is_serving)]:
-                return _Description(started_at, root, is_serving)
+            case [str(endpoint), started_at, str(root), bool(is_serving)]:
+                return _Description(endpoint, started_at, root, is_serving)
         raise PeerMessageError("invalid description of a map")
 
     async def _pull(self, peer: str, description: _Description) -> None:
@@ -358,6 +365,7 @@ class MapReplicator:
 
     async def _load_file_if_present(self) -> None:
         if self._file is not None and not self._file.is_open and await self._run(self._file.exists):
+            self._check_saved_map_count()
             await self._load_file(self._file)
 
     async def _load_file(self, file: MapFile) -> None:
@@ -367,64 +375,77 @@ class MapReplicator:
         await self._run(self.table.sync_file)
         self._is_complete = True
 
-    def _find_saved_keys(self) -> set[str]:
-        return {key for view in self._gossiper.members() for key in view.metadata if key.startswith(SAVED_KEY_PREFIX)}
+    def _is_saved(self) -> bool:
+        return any(self._saved_key in view.metadata for view in self._gossiper.members())
 
     def _check_saved_map_count(self) -> None:
-        keys = self._find_saved_keys()
+        """Refuse a file that the peers could not remember."""
+        peers = [view for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
+        keys = {key for view in peers for key in view.metadata if key.startswith(SAVED_KEY_PREFIX)}
         if self._saved_key not in keys and len(keys) >= SAVED_MAPS_MAX:
-            raise MapError("limit", f"cannot save the map {self._name!r}: a cluster can save {SAVED_MAPS_MAX} maps")
+            raise MapError(
+                "limit",
+                f"cannot save the map {self._name!r}: {SAVED_MAPS_MAX} others have been saved since the cluster "
+                "started; keep the entries in one of them",
+            )
 
     async def _try_to_join(self) -> list[str]:
-        """Pull from every member that replies, and return the reasons why this one must not serve yet."""
-        gossiper = self._gossiper
-        views = [view for view in gossiper.members() if view.status not in GONE_STATUSES]
+        """Pull from the members that reply, and return the reasons why this one must not serve yet."""
+        views = [view for view in self._gossiper.members() if view.status not in GONE_STATUSES]
         alive = {view.endpoint for view in views if view.alive}
-        running = {view.endpoint for view in views if view.status != Status.SHUTDOWN}
         # A member whose gossip is disabled looks as if it had stopped. A seed that starts during a partition knows no
         # members, although the other seeds may have the map.
-        others = {view.endpoint for view in views if self._open_key in view.metadata} | set(gossiper.info().seeds)
-        errors: dict[str, Exception] = {}
-        for group in (running, others - running):
-            has_source, group_errors = await self._pull_from_all(sorted(group - {gossiper.endpoint}))
-            if has_source:
+        others = {view.endpoint for view in views if view.status != Status.SHUTDOWN or self._open_key in view.metadata}
+        others.update(self._gossiper.info().seeds)
+        outcomes: dict[str, _Description | Exception] = {}
+        for group in (alive, others - alive):
+            outcomes |= await self._pull_from_all(sorted(group - {self._gossiper.endpoint}))
+            # A peer that is still starting is not enough, because it may have loaded only an old file so far.
+            if any(isinstance(outcome, _Description) and outcome.is_serving for outcome in outcomes.values()):
                 return []
-            errors |= group_errors
-        silent_peers = [peer for peer, error in errors.items() if not _proves_closed_map(error, alive)]
-        problems = [f"{peer} may have entries, so start it or remove it ({errors[peer]})" for peer in silent_peers]
+        doubts = {peer: doubt for peer, outcome in outcomes.items() if (doubt := _find_doubt(outcome, alive))}
+        return self._list_obstacles(doubts)
+
+    def _list_obstacles(self, doubts: Mapping[str, str]) -> list[str]:
+        """Return the reasons why this member must not be the first to serve the map."""
+        problems = [f"{peer} may have entries ({doubt})" for peer, doubt in doubts.items()]
         if self._is_complete:
             # Otherwise one machine that stays off would keep the whole cluster from restarting.
-            if problems and not any(map(gossiper.is_alive, silent_peers)):
-                self._warn("start", f"starting from the file, without any newer writes: {'; '.join(problems)}")
+            if problems and not any(map(self._gossiper.is_alive, doubts)):
+                self._warn("start", f"starting from the file, which may lack newer writes: {'; '.join(problems)}")
                 return []
-        elif self._saved_key in self._find_saved_keys():
+        elif self._is_saved():
             problems.append("it has been saved, but no member has it open, so start a member that has its file")
         elif self.table.root:
-            problems.append("only a part of it has arrived")
+            problems.append("its last member has stopped during the copy, so another start creates an empty map")
+        elif self._gossiper.info().uptime_seconds < _DISCOVERY_INTERVALS * self._gossiper.config.interval_seconds:
+            problems.append("this member has just started, and its cluster may not have found it yet")
         return problems
 
-    async def _pull_from_all(self, peers: list[str]) -> tuple[bool, dict[str, Exception]]:
-        """Pull from ``peers``. Return whether one of them was serving the map, and the error of each that failed."""
+    async def _pull_from_all(self, peers: list[str]) -> dict[str, _Description | Exception]:
+        """Pull from ``peers``, and return the description or the error of each."""
         # Asking them concurrently makes all silent peers cost one timeout. The pulls then fetch each row only once.
         replies = await asyncio.gather(*map(self._describe_peer, peers), return_exceptions=True)
-        has_source = False
-        errors: dict[str, Exception] = {}
+        outcomes: dict[str, _Description | Exception] = {}
         for peer, reply in zip(peers, replies, strict=True):
             try:
                 if isinstance(reply, BaseException):
                     raise reply
                 await self._pull(peer, reply)
-                has_source |= reply.is_serving
+                outcomes[peer] = reply
             except (CallError, PeerMessageError) as error:
-                errors[peer] = error
-        return has_source, errors
+                outcomes[peer] = error
+        return outcomes
 
 
-def _proves_closed_map(error: Exception, alive: set[str]) -> bool:
-    """Return True if ``error`` proves that a peer neither has the map open nor knows an unknown member that has."""
-    if isinstance(error, UnknownHandlerError):
-        return error.endpoint in alive  # A seed can reply before gossip has brought the members that it knows.
-    return isinstance(error, UnreachableError) and error.is_refused
+def _find_doubt(outcome: _Description | Exception, alive: set[str]) -> str | None:
+    """Return why a peer that has not delivered the map may still have it or know of it, or None if it does neither."""
+    if isinstance(outcome, _Description | UnknownHandlerError):
+        # A seed can reply before gossip has brought the members and the saved maps that it knows.
+        return None if outcome.endpoint in alive else "it is not a live member yet"
+    if isinstance(outcome, UnreachableError) and outcome.is_refused:
+        return None
+    return str(outcome)
 
 
 def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:

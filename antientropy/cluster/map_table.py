@@ -136,7 +136,7 @@ class MapTable:
         self._digest = 0
         self._file = file
         self.unsaved: dict[bytes, Row] = {}
-        """The rows from peers that the file may lack."""
+        """The rows from peers that the file may lack. Until the file is open, these are all rows."""
 
     def open(self) -> None:
         """Build the empty Merkle tree."""

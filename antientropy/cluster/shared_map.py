@@ -20,14 +20,16 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 from weakref import WeakSet
 
+from antientropy.cluster.map_file import MapFile
 from antientropy.cluster.map_replicator import MapReplicator, build_gossip_key
 from antientropy.cluster.map_table import MutableValue
+from antientropy.errors import MapError
 from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
-from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate
+from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate, run_to_completion
 
 logger = get_logger(__name__)
 
@@ -84,9 +86,10 @@ class _MapBase(Mapping[str, Any]):
             raise ValueError(f"invalid map name {name!r}: expected a letter or digit, then up to 63 of those or ._-")
         self._name, self._clock = name, clock
         self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
-        if self._path is not None and os.path.lexists(self._path):
-            # After a restart of the whole cluster, no peer may create an empty map before this file has been opened.
-            with suppress(LifecycleError):  # The gossiper is running already, so the map's start publishes the key.
+        # After a restart of the whole cluster, no peer may create an empty map before this file has been opened. The
+        # map's start reports an unusable file, and publishes the key if the gossiper is already running.
+        with suppress(MapError, LifecycleError):
+            if self._path is not None and MapFile(self._path, gossiper.config.cluster_name).exists():
                 gossiper.add_metadata({build_gossip_key(SAVED_KEY_PREFIX, name): name})
         self._replicator: MapReplicator | None = None
         self._watchers = WeakSet[_Watcher]()
@@ -157,8 +160,8 @@ class _MapBase(Mapping[str, Any]):
         try:
             await replicator.start(timeout_seconds)
         except BaseException:
-            await replicator.stop()
             self._replicator = None  # The start may be repeated.
+            await run_to_completion(replicator.stop())
             raise
         replicator.add_handler("list", self._list_keys)
         replicator.add_handler("get", self._get)

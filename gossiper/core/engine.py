@@ -258,7 +258,7 @@ class GossipEngine:
         leader_changes, role_effects = self._update_roles(event, changes)
         effects += role_effects
         self._saved_maps.handle_events(changes)
-        self._saved_maps.publish()
+        effects += self._saved_maps.publish()
         changes += self.state.table.drain_events()  # A claim is a change too, and is pushed in the same rumour.
         self.owners.handle_events(changes)
         effects += self._spread_changes(event, changes)

@@ -8,8 +8,8 @@ it has seen on any peer. They form a grow-only set, which lasts as long as some 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 
+from gossiper.core.effects import Effect, Warn
 from gossiper.core.events import Event
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.state import ClusterState
@@ -35,10 +35,15 @@ class SavedMaps:
                 if key.startswith(SAVED_KEY_PREFIX) and not value.deleted and len(self._names) < SAVED_MAPS_MAX:
                     self._names.setdefault(key, value.value)
 
-    def publish(self) -> None:
+    def publish(self) -> list[Effect]:
         """Publish the keys that the local state lacks."""
         local = self._state.table.local
         missing = {key: name for key, name in self._names.items() if local.get(key) is None}
-        if missing and not (self._local.stopped or local.is_stopped):
-            with suppress(PublishError):  # The application has filled its metadata. A later call tries again.
-                self._local.publish_managed(missing)
+        # Nothing can be published while gossip is disabled, or after a final status such as LEFT.
+        if not missing or self._local.stopped or local.is_stopped:
+            return []
+        try:
+            self._local.publish_managed(missing)
+        except PublishError as error:
+            return [Warn("saved_maps", f"this member cannot pass on the record of saved maps: {error}")]
+        return []

@@ -26,7 +26,7 @@ def save_no_tombstones(file: MapFile, rows: Any) -> None:
 DEFECTS = {
     "no repair": (MapReplicator, "_repair", do_nothing),
     "no copy at the start": (MapReplicator, "_join", do_nothing),
-    "no record of saved maps": (MapReplicator, "_find_saved_keys", lambda _: set()),
+    "no record of saved maps": (MapReplicator, "_is_saved", lambda _: False),
     "no saved tombstones": (MapFile, "save", save_no_tombstones),
     "the last row to arrive wins": (Row, "wins_over", lambda *_: True),
 }

@@ -82,7 +82,7 @@ def test_write_that_may_have_run_is_not_repeated() -> None:
             for worker in cluster.nodes[1:]:
                 worker.remove_handler("map/flags/set")
                 worker.handler("map/flags/set")(hang)
-            assert isinstance(await call_map(cluster.nodes[0], "flags", "set", "color", "red"), grpc.StatusCode)
+            assert await call_map(cluster.nodes[0], "flags", "set", "color", "red") is grpc.StatusCode.UNAVAILABLE
             assert keys == ["color"]
 
     run(scenario())

@@ -221,6 +221,8 @@ async def test_map_that_the_cluster_could_not_remember_is_not_saved(maps: Maps) 
     assert view is not None
     assert sum(key.startswith(SAVED_KEY_PREFIX) for key in view.metadata) == SAVED_MAPS_MAX
     await expect_error("limit", maps.open(1, path=maps.path))
+    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path):
+        await expect_error("limit", maps.open(1, path=maps.path))
 
 
 @in_cluster
@@ -279,6 +281,60 @@ def test_seed_without_the_map_is_not_believed_before_its_members_are_known(seed:
     run(scenario())
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_seed_that_waits_for_the_map_is_not_believed_before_its_members_are_known(seed: int, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
+            first = await cluster.start_node("127.0.0.1:7000")
+            async with AsyncSharedMap(first, "flags", path=tmp_path) as flags:
+                await flags.set("key", 1)
+            cluster.partition("127.0.0.9:7000", [first])
+            member = await cluster.start_node("127.0.0.9:7000", seeds=(first.endpoint, "127.0.0.9:7000"))
+            waiting = asyncio.create_task(expect_error("incomplete", AsyncSharedMap(first, "flags").start()))
+            await asyncio.sleep(3 + seed / 5)
+            cluster.heal()
+            await expect_error("incomplete", AsyncSharedMap(member, "flags").start())
+            await waiting
+
+    run(scenario())
+
+
+@in_cluster
+async def test_member_that_is_down_does_not_delay_a_copy(maps: Maps) -> None:
+    await (await maps.open(0)).set("key", 1)
+    maps.isolate(2)
+    await asyncio.sleep(60)
+    await (copy := AsyncSharedMap(maps.members[1], "flags")).start(timeout_seconds=1)
+    await copy.stop()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_only_seed_that_is_replaced_waits_for_its_cluster(seed: int) -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
+            first, holder = await cluster.start_node("127.0.0.1:7000"), await cluster.start_node("127.0.0.2:7000")
+            async with AsyncSharedMap(holder, "flags") as flags:
+                await flags.set("key", 1)
+                await (cluster.kill(first) if seed % 2 else cluster.stop(first))
+                await asyncio.sleep(seed * 4)
+                async with AsyncSharedMap(await cluster.start_node(first.endpoint), "flags") as copy:
+                    assert copy == {"key": 1}
+
+    run(scenario())
+
+
+@in_cluster
+async def test_start_can_be_repeated_after_any_number_of_cancellations(maps: Maps) -> None:
+    flags = AsyncSharedMap(maps.members[0], "flags")
+    start = asyncio.create_task(flags.start())
+    for _ in range(3):
+        await asyncio.sleep(0)
+        start.cancel()
+    await asyncio.wait([start])
+    async with flags:
+        assert flags == {}
+
+
 def test_seed_under_another_name_does_not_prevent_the_first_start() -> None:
     with Gossiper(GossipConfig.local()) as seed:
         alias = seed.endpoint.replace("127.0.0.1", "[::ffff:127.0.0.1]")
@@ -324,6 +380,7 @@ async def test_file_of_another_cluster_is_rejected(maps: Maps) -> None:
     await maps.open(0, path=maps.path)
     async with MemoryCluster(cluster_name="other") as other:
         await expect_error("storage", maps.open(await other.start_node(), path=maps.path))
+        await maps.open(other.nodes[0], path=maps.path / "other")
 
 
 @in_cluster
