@@ -28,7 +28,7 @@ SIMULATED: Final = ("cold_start", "detection", "spread", "convergence", "sharded
 TIMED: Final = (
     *("exchange", "secret", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
     *("sharded_repair", "sharded_join", "store", "tables", "processes", "footprint", "sharded_fill"),
-    *("shared_map", "calls"),
+    *("shared_map", "calls", "many_tables"),
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

@@ -78,6 +78,7 @@ METRICS_FOOTER = """
 | Metric | Labels | Type | Description |
 |---|---|---|---|
 | `tablediff_rows_differing` | table | gauge | Rows that differ. It is absent if the last comparison failed. |
+| `tablediff_undecided` | table | gauge | 1 if the only differing rows kept changing, or `--where` selects none. |
 | `tablediff_comparison_failed` | table | gauge | 1 if the last comparison failed, otherwise 0. |
 | `tablediff_compared_timestamp_seconds` | table | gauge | Unix time of the last successful comparison. |
 

@@ -298,8 +298,9 @@ def chromium() -> str:
 
 
 @pytest.fixture
-def new_database(request: pytest.FixtureRequest, tmp_path: Path) -> NewDatabase:
+def new_database(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NewDatabase:
     """Return a database factory, used as ``new_database("postgresql", "create table t (id int primary key)")``."""
+    monkeypatch.chdir(tmp_path)  # A repair writes its undo file to the working directory.
 
     def create_database(kind: str, *statements: str) -> str:
         if kind == "sqlite":

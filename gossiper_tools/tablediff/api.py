@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from gossiper_tools.tablediff.catalog import NameSpec, TableRequest, create_column_options, plan_tables
+from gossiper_tools.tablediff.catalog import NameSpec
+from gossiper_tools.tablediff.checks import Progress, TableCheck, plan_checks, run_checks
 from gossiper_tools.tablediff.comparison import TablePair
-from gossiper_tools.tablediff.connections import DatabasePair, open_databases
+from gossiper_tools.tablediff.connections import DEFAULT_TIMEOUT_SECONDS, ConnectionPool
+from gossiper_tools.tablediff.errors import Outcome
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.schema import Field
 from gossiper_tools.tablediff.values import Row, Value, find_differing_fields, format_value
@@ -51,6 +53,8 @@ class Comparison:
         unsettled: The number of rows that differed at every check but changed between checks. They are not included in
             ``only_first``, ``only_second`` or ``changed``.
         rows: The differing rows with their values, limited to ``rows_max``.
+        outcome: ``equal``, ``different``, or ``undecided`` if only unsettled rows differ or ``where`` selects no row.
+        notes: The names that were matched although they are spelled differently, and why rows are undecided.
     """
 
     table: str
@@ -62,11 +66,13 @@ class Comparison:
     changed: int
     unsettled: int
     rows: tuple[RowDifference, ...]
+    outcome: str
+    notes: tuple[str, ...]
 
     @property
     def equal(self) -> bool:
         """True if the two tables have identical rows."""
-        return not (self.only_first or self.only_second or self.changed or self.unsettled)
+        return self.outcome == Outcome.EQUAL
 
 
 def validate_timing(lag_seconds: float, throttle: float = 1.0) -> None:
@@ -77,31 +83,23 @@ def validate_timing(lag_seconds: float, throttle: float = 1.0) -> None:
         raise ValueError(f"throttle must be between {THROTTLE_MIN} and 1, got {throttle!r}")
 
 
-def compare_table(
-    connections: DatabasePair,
-    request: TableRequest,
-    *,
-    where: str | None,
-    rows_max: int | None,
-    lag_seconds: float,
-    throttle: float,
-) -> tuple[Comparison, Iterator[RowDifference]]:
-    """Compare two tables, and return a summary without rows and a lazy iterator over the differing rows."""
-    pair = request.open(connections, where)
-    pair.check_keys()
-    difference, unsettled_keys = pair.settle(pair.find_difference(throttle), lag_seconds)
-    result = Comparison(
-        table=request.label,
-        key=tuple(field.name for field in pair.selections[0].key),
-        first_count=pair.counts[0],
-        second_count=pair.counts[1],
-        only_first=len(difference.only_first),
-        only_second=len(difference.only_second),
-        changed=len(difference.changed),
-        unsettled=len(unsettled_keys),
+def summarize_check(check: TableCheck) -> Comparison:
+    """Return the result of a finished check without its rows, or raise the error that ended it."""
+    if check.error is not None:
+        raise check.error
+    return Comparison(
+        table=check.request.label,
+        key=tuple(field.name for field in check.selections[0].key),
+        first_count=check.counts[0],
+        second_count=check.counts[1],
+        only_first=len(check.difference.only_first),
+        only_second=len(check.difference.only_second),
+        changed=len(check.difference.changed),
+        unsettled=len(check.unsettled.keys),
         rows=(),
+        outcome=check.outcome.value,
+        notes=tuple(check.notes),
     )
-    return result, _fetch_row_differences(pair, difference.keys[:rows_max])
 
 
 def compare(
@@ -118,6 +116,7 @@ def compare(
     rows_max: int | None = 100,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
     throttle: float = 1.0,
+    timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS,
 ) -> Comparison:
     """Find the rows of a table that differ between two databases, without modifying either.
 
@@ -134,14 +133,15 @@ def compare(
             compared as multisets of rows.
         columns: The columns to compare in addition to the key. Defaults to all columns.
         exclude_columns: The columns to leave out.
-        column_map: The name in B of each column of A that was renamed. Other names match regardless of case.
-        where: An SQL condition, valid in both databases, that selects the rows to compare. Defaults to all rows.
+        column_map: The name in B of each column of A that was renamed. Case and underscores need no mapping.
+        where: An SQL condition, valid in both databases, for the rows to compare. It must hold in at least one.
         allow: The risks to accept. Only ``owner-code`` concerns a comparison.
         rows_max: The maximum number of differing rows to return with their values, or None for no limit.
         lag_seconds: The delay in seconds before differing rows are rechecked, so that writes that are still being
             replicated are not reported. It should exceed the replication lag. Use 0 if there are no concurrent writes.
         throttle: The fraction of the time that the databases spend scanning, from 0.01 to 1. A value below 1 requires
             a key that is a single integer column.
+        timeout_seconds: The deadline of the scan and of each recheck, in seconds.
 
     Returns:
         The counts of missing and changed rows, and up to ``rows_max`` of those rows.
@@ -167,16 +167,29 @@ def compare(
         ({'id': '2', 'status': 'paid'}, {'id': '2', 'status': 'open'})
     """
     validate_timing(lag_seconds, throttle)
-    options = create_column_options(key=key, columns=columns, exclude_columns=exclude_columns, column_map=column_map)
-    with open_databases((url_a, url_b), allow=allow) as connections:
-        (request,) = plan_tables(connections, options, [table])
-        result, rows = compare_table(
-            connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
+    with ConnectionPool((url_a, url_b), allow=allow, timeout_seconds=timeout_seconds) as pool:
+        checks = plan_checks(
+            pool,
+            tables=[table],
+            key=key,
+            columns=columns,
+            exclude_columns=exclude_columns,
+            column_map=column_map,
+            where=where,
+            throttle=throttle,
         )
-        return replace(result, rows=tuple(rows))
+        (check,) = run_checks(pool, checks, lag_seconds, Progress())
+        return replace(summarize_check(check), rows=tuple(fetch_row_differences(pool, check, rows_max)))
 
 
-def _fetch_row_differences(pair: TablePair, keys: U64) -> Iterator[RowDifference]:
+def fetch_row_differences(pool: ConnectionPool, check: TableCheck, rows_max: int | None) -> Generator[RowDifference]:
+    """Yield up to ``rows_max`` of the rows that ``check`` has found to differ."""
+    if len(keys := check.difference.keys[:rows_max]):
+        with pool.acquire(has_deadline=False) as connections:  # The caller may be waiting for a pager.
+            yield from _describe_rows(TablePair(connections, check.selections), keys)
+
+
+def _describe_rows(pair: TablePair, keys: U64) -> Iterator[RowDifference]:
     selection = pair.selections[0]
     names = [field.name for field in selection.fields]
 

@@ -1,6 +1,6 @@
 """Writes the planned changes of several tables to the target database, in an order that satisfies its constraints.
 
-A pass deletes rows from the children up, and then writes rows from the parents down. Rows that a constraint rejects
+A pass writes rows from the parents down, and then deletes rows from the children up. Rows that a constraint rejects
 are retried in the next pass. When passes stop making progress, the rest is tried in one joint transaction.
 """
 
@@ -13,10 +13,12 @@ from typing import Final
 
 import numpy as np
 
+from gossiper_tools.tablediff.checks import Progress
 from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Cause, ConnectionLostError, TablesError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
+from gossiper_tools.tablediff.undo_file import UndoFile
 from gossiper_tools.tablediff.writing import UNRESOLVED, Batch, Writer
 
 #: The maximum number of passes. Only a chain of cascading references that cannot be suspended needs many.
@@ -28,13 +30,15 @@ _JOINT_ROWS_MAX: Final = 1_000_000
 class Applier:
     """Applies the changes of ``jobs`` to the target database."""
 
-    def __init__(self, jobs: Sequence[TableJob]) -> None:
+    def __init__(self, jobs: Sequence[TableJob], undo_file: UndoFile | None, progress: Progress) -> None:
         self._jobs = sort_parents_first(jobs)
         self._job_by_target = {job.target: job for job in self._jobs}
-        self._writer = Writer(self._record_commit)
+        self._writer = Writer(self._record_commit, lambda target: self._job_by_target[target].missing_count, undo_file)
+        self._progress = progress
 
     def apply(self) -> None:
         """Write every row that can be written, and record in its job why the others cannot."""
+        self._progress.start_step("writing rows", self._count_pending())
         for _ in range(_PASSES_MAX):
             initial_count = self._count_pending()
             self._run_pass()
@@ -47,10 +51,10 @@ class Applier:
         return sum(len(job.changes.keys) for job in self._jobs if job.error is None)
 
     def _run_pass(self) -> None:
-        for job in reversed(self._jobs):
-            self._write_table(job, job.changes.delete_keys)
         for job in self._jobs:
             self._write_table(job, job.changes.upsert_keys)
+        for job in reversed(self._jobs):
+            self._write_table(job, job.changes.delete_keys)
         self._keep_retryable_rows()
 
     def _write_table(self, job: TableJob, keys: U64) -> None:
@@ -99,5 +103,8 @@ class Applier:
                 job.unconfirmed_count += len(batch.changes)
                 continue
             job.counts[Action.UPDATE if batch.action is Action.REINSERT else batch.action] += len(batch.changes)
-            for change in batch.changes if job.rejections else ():
+            self._progress.completed += len(batch.changes)
+            if batch.action is Action.INSERT:
+                job.missing_count -= len(batch.changes)
+            for change in batch.changes:
                 job.rejections.pop(change.key, None)

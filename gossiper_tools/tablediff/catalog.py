@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 from gossiper_tools.tablediff.comparison import TablePair
 from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.errors import ConnectionLostError, TableRejectedError, TablesError
-from gossiper_tools.tablediff.names import TableName, find_name, match_names
+from gossiper_tools.tablediff.names import TableName, find_name, fold_name, match_names
 from gossiper_tools.tablediff.schema import ColumnOptions, Table, create_selections
 
 T = TypeVar("T")
@@ -39,9 +40,12 @@ class TableRequest:
         """
         if self.problem:
             raise TableRejectedError(self.problem)
-        first, second = (
-            database.describe(database.resolve(name) if isinstance(name, str) else name)
-            for database, name in zip(connections.databases, self.names, strict=True)
+        sides = zip(connections.databases, self.names, strict=True)
+        first, second = connections.run_concurrently(
+            [
+                partial(database.describe, database.resolve(name) if isinstance(name, str) else name)
+                for database, name in sides
+            ]
         )
         return first, second
 
@@ -93,37 +97,33 @@ def plan_tables(
     options: ColumnOptions,
     tables: Sequence[NameSpec] | None,
     *,
-    schema: NameSpec | None = None,
+    schemas: Sequence[NameSpec] | None = None,
     exclude_tables: Collection[str] = (),
     table_map: Mapping[str, str] | None = None,
 ) -> list[TableRequest]:
-    """Return a request for each of ``tables``, or for each table of ``schema`` if ``tables`` is None.
+    """Return a request for each of ``tables``, or for each table of ``schemas`` if ``tables`` is None.
 
     Raises:
         TablesError: There are no tables, or an excluded or mapped table or a column option matches nothing.
         TypeError: A single string was given instead of a list of names.
-        ValueError: ``tables`` or ``schema`` is empty, or ``tables`` was combined with ``schema`` or ``table_map``.
+        ValueError: ``tables`` or ``schemas`` is empty, or ``tables`` was combined with ``schemas`` or ``table_map``.
     """
-    tables = _read_names("tables", tables)
-    if schema is not None and not all(_split(schema)):
-        raise ValueError("schema is empty; pass None for the default")
-    if tables and schema:
-        raise ValueError("tables and schema cannot be combined; qualify each table with its schema instead")
+    tables, schemas = _read_names("tables", tables), _read_names("schemas", schemas)
+    if not all(name for schema in schemas for name in _split(schema)):
+        raise ValueError("schemas has an empty name; pass None for the default")
+    if tables and schemas:
+        raise ValueError("tables and schemas cannot be combined; qualify each table with its schema instead")
     if tables and table_map:
         raise ValueError("tables and table_map cannot be combined; list a renamed table as a pair of names instead")
     if tables:
         requests = [TableRequest(_split(spec)[0], _split(spec), options) for spec in dict.fromkeys(tables)]
     else:
-        requests = _list_schema(
-            connections, (None, None) if schema is None else _split(schema), table_map or {}, options
-        )
+        schema_pairs = list(dict.fromkeys(map(_split, schemas)))
+        requests = _list_schemas(connections, schema_pairs or [(None, None)], table_map or {}, options)
     for name in _read_names("exclude_tables", exclude_tables, may_be_empty=True):
-        labels = {
-            spelling: request.label for request in requests for spelling in (request.label, *_list_names(request))
-        }
-        if (match := find_name(name, labels)) is None:
+        if (match := find_name(name, [each for request in requests for each in _list_names(request)])) is None:
             raise TablesError(f"cannot exclude the table {name}, because it is not among the selected tables")
-        requests = [request for request in requests if request.label != labels[match]]
+        requests = [request for request in requests if match not in _list_names(request)]
     if not requests:
         raise TablesError("all tables are excluded")
     return _scope_options(connections, requests, options)
@@ -134,28 +134,50 @@ def _split(spec: NameSpec) -> tuple[str, str]:
 
 
 def _list_names(request: TableRequest) -> list[str]:
-    return [name if isinstance(name, str) else name.name for name in request.names]
+    """Return the names by which an option can refer to the tables of ``request``."""
+    bare_names = [name.name for name in request.names if isinstance(name, TableName)]
+    return [request.label, *map(str, request.names), *bare_names]
 
 
-def _list_schema(
-    connections: DatabasePair, schemas: Sequence[str | None], table_map: Mapping[str, str], options: ColumnOptions
+def _list_tables(connections: DatabasePair, schemas: Sequence[Sequence[str | None]]) -> list[dict[str, TableName]]:
+    """Return the tables of A and those of B, by the labels that decide which of them belong together.
+
+    Raises:
+        TablesError: A pair of schemas has no tables, or a schema of A is in two pairs.
+    """
+    if len({pair[0] for pair in schemas}) < len(schemas):
+        raise TablesError("a schema of A is paired with several schemas of B; use one command for each")
+    tables: list[dict[str, TableName]] = [{}, {}]
+    for pair in schemas:
+        found = [database.list_tables(schema) for database, schema in zip(connections.databases, pair, strict=True)]
+        if not any(found):
+            schema = f"schema {pair[0]} of " if pair[0] else ""
+            raise TablesError(f"no tables found in {schema}{connections.databases[0].display_name}")
+        for side, names in zip(tables, found, strict=True):
+            for name in names:
+                label = f"{pair[0]}.{name.name}" if pair[0] else name.name
+                while label in side:  # An earlier schema of the search path shadows this table.
+                    label = f"{name.schema}.{label}"
+                side[label] = name
+    return tables
+
+
+def _list_schemas(
+    connections: DatabasePair,
+    schemas: Sequence[Sequence[str | None]],
+    table_map: Mapping[str, str],
+    options: ColumnOptions,
 ) -> list[TableRequest]:
-    databases = connections.databases
-    tables = [
-        {table.name: table for table in database.list_tables(schema)}
-        for database, schema in zip(databases, schemas, strict=True)
-    ]
-    if not any(tables):
-        raise TablesError(
-            f"no tables found in {f'schema {schemas[0]} of ' if schemas[0] else ''}{databases[0].display_name}"
-        )
+    databases, tables = connections.databases, _list_tables(connections, schemas)
     requests = []
-    pairs = list(match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables)))
+    pairs = match_names(list(tables[0]), list(tables[1]), _resolve_table_map(table_map, tables))
     has_schemas = any(database.engine != "sqlite" for database in databases)
     suggests_schema = has_schemas and all(None in names for names in pairs)
     for names in pairs:
         found = tuple(tables[side][name] for side, name in enumerate(names) if name is not None)
-        label, problem = str(found[0]) if schemas[0] else found[0].name, None
+        label, problem = names[0] or found[0].name, None
+        if names[0] is None and names[1] != label:
+            label = str(found[0])
         if None in names:
             hint = "if the tables are in another schema, use --schema A=B; otherwise " if suggests_schema else ""
             problem = (
@@ -164,17 +186,17 @@ def _list_schema(
             )
         requests.append(TableRequest(label, found, options, problem))
     requests.sort(key=lambda request: request.label)
-    for database, schema, label in zip(databases, schemas, "AB", strict=True):
-        if database.may_hide_tables(schema):
+    for side, database in enumerate(databases):
+        if any(database.may_hide_tables(pair[side]) for pair in schemas):
             problem = (
                 f"{database.display_name} hides the tables that this user may not read, and they were not compared;"
                 " grant SELECT on the whole database, or list the tables with --table"
             )
-            requests.append(TableRequest(f"hidden tables in {label}", (), options, problem))
+            requests.append(TableRequest(f"hidden tables in {'AB'[side]}", (), options, problem))
     return requests
 
 
-def _resolve_table_map(table_map: Mapping[str, str], tables: Sequence[Collection[str]]) -> dict[str, str]:
+def _resolve_table_map(table_map: Mapping[str, str], tables: Sequence[Mapping[str, TableName]]) -> dict[str, str]:
     """Return ``table_map`` with each name spelled as it is in ``tables``, which lists the tables of A and of B.
 
     Raises:
@@ -183,8 +205,13 @@ def _resolve_table_map(table_map: Mapping[str, str], tables: Sequence[Collection
     resolved: tuple[list[str], list[str]] = ([], [])
     for pair in table_map.items():
         for side, name in enumerate(pair):
-            if (match := find_name(name, tables[side])) is None:
-                raise TablesError(f"cannot map the table {name}, because it is not among the tables of {'AB'[side]}")
+            spellings = {label: (table.name, str(table)) for label, table in tables[side].items()}
+            spelling = find_name(name, [each for names in spellings.values() for each in names])
+            matches = [label for label, names in spellings.items() if spelling in names]
+            if len(matches) != 1:
+                problem = "in several schemas" if matches else "not among the tables"
+                raise TablesError(f"cannot map the table {name}, because it is {problem} of {'AB'[side]}")
+            (match,) = matches
             if match in resolved[side]:
                 raise TablesError(f"the table {match} of {'AB'[side]} is mapped twice")
             resolved[side].append(match)
@@ -201,10 +228,11 @@ def _scope_options(
 
     Raises:
         TablesError: No table has a column that is excluded or mapped.
+        ConnectionLostError: A connection failed.
     """
 
     def strip_table(name: str, request: TableRequest) -> str | None:
-        prefixes = (f"{table}." for table in (request.label, *_list_names(request)))
+        prefixes = (f"{table}." for table in _list_names(request))
         return next((name[len(prefix) :] for prefix in prefixes if name.casefold().startswith(prefix.casefold())), None)
 
     all_names = {*options.key, *options.columns, *options.exclude_columns, *options.column_map}
@@ -212,7 +240,13 @@ def _scope_options(
     optional = {*options.exclude_columns, *options.column_map} - qualified if len(requests) > 1 else set()
     unused, scoped_requests = set(optional), []
     for request in requests:
-        present = _find_present_columns(connections, request, optional, options) if optional else set()
+        try:
+            present = _find_present_columns(connections, request, optional, options) if optional else set()
+        except ConnectionLostError:
+            raise
+        except TablesError as error:  # If the error passed, the table would be written with its excluded columns.
+            scoped_requests.append(replace(request, problem=str(error)))
+            continue
         unused -= present
         scoped = {name: strip_table(name, request) if name in qualified else name for name in all_names}
         own = {name: column for name, column in scoped.items() if column and (name not in optional or name in present)}
@@ -236,18 +270,14 @@ def _find_present_columns(
     """Return those of ``names`` that the tables have. A mapping applies only if both of its columns exist."""
     try:
         first, second = (
-            {column.name.casefold() for column in table.columns} for table in request.describe(connections)
+            {fold_name(column.name) for column in table.columns} for table in request.describe(connections)
         )
-    except ConnectionLostError:
-        raise
-    except TablesError:
-        return set()  # The error is reported when the table is compared.
     finally:
         with suppress(ConnectionLostError):
             connections.refresh()
     return {
         name
         for name in names
-        if (name in options.exclude_columns and name.casefold() in first | second)
-        or (name.casefold() in first and options.column_map.get(name, "").casefold() in second)
+        if (name in options.exclude_columns and fold_name(name) in first | second)
+        or (fold_name(name) in first and name in options.column_map and fold_name(options.column_map[name]) in second)
     }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -16,14 +16,25 @@ from math import log1p
 from typing import Final, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.dialects.base import Database, batch_keys
 from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout, TableDifference
 from gossiper_tools.tablediff.errors import ReadInterruptedError, TableRejectedError
-from gossiper_tools.tablediff.iblt import CELL_DTYPE, CELL_INDEX_BITS, SUBTABLES, U64, Iblt, choose_subtable_size
+from gossiper_tools.tablediff.iblt import (
+    CELL_DTYPE,
+    CELL_INDEX_BITS,
+    SUBTABLES,
+    U64,
+    Elements,
+    Iblt,
+    choose_subtable_size,
+    is_in,
+)
 from gossiper_tools.tablediff.schema import Selection, has_canonical_text
-from gossiper_tools.tablediff.values import Row, find_differing_fields, normalize_row
+from gossiper_tools.tablediff.spool import RawRow
+from gossiper_tools.tablediff.values import Row, convert_row, find_differing_fields, normalize_row
 
 T = TypeVar("T")
 
@@ -39,8 +50,8 @@ ROWS_PER_LISTING: Final = 400_000
 LISTINGS_MAX: Final = 8
 #: The distance between the segments that are sampled to estimate the difference when every segment differs.
 SAMPLE_STRIDE: Final = 64
-#: The number of times that constantly changing rows are rechecked before they are reported as unsettled.
-RECHECKS_MAX: Final = 5
+#: The number of hashed keys up to which their values are fetched, so that their rows can be looked up by index.
+KEY_VALUES_MAX: Final = 10_000
 #: The maximum number of times that the key range is halved after interrupted reads, which gives 1,024 ranges.
 RANGE_HALVINGS_MAX: Final = 10
 #: The number of times that an interrupted read is repeated if its key range cannot be halved.
@@ -113,24 +124,36 @@ class TablePair:
                 self.connections.pause(scan_seconds * (1.0 / throttle - 1.0))
         return TableDifference.union(differences)
 
-    def settle(self, difference: TableDifference, lag_seconds: float) -> tuple[TableDifference, U64]:
-        """Recheck the differing rows after waiting ``lag_seconds`` for replication to catch up.
+    def prepare_lookups(self, difference: TableDifference) -> None:
+        """Fetch the values of the hashed keys in ``difference``, so that no later step needs to scan the tables."""
+        keys, key_values = difference.keys, self.selections[0].key_values
+        if not self._has_hashed_key or not 0 < len(keys) <= KEY_VALUES_MAX:
+            return
+        if not key_values.keys() >= set(keys.tolist()):
+            self._read_keys(lambda database, selection: database.read_rows_by_key(selection, selection.key, keys))
+        # A row that a lookup misses would count as deleted, and its difference as resolved.
+        if not _has_all_keys(self._fetch_elements(keys), difference):
+            key_values.clear()
 
-        Returns:
-            The confirmed difference, and the keys of the rows that differed at every check but changed between checks.
+    def complete_difference(self, difference: TableDifference) -> TableDifference:
+        """Return the difference of the same keys, including the rows that a filtered scan has seen in only one table.
+
+        Raises:
+            TableRejectedError: A row is not found again in the same snapshot.
         """
-        stable_differences: list[TableDifference] = []
-        for _ in range(RECHECKS_MAX):
-            if not len(difference.keys):
-                break
-            self.connections.pause(lag_seconds)
-            rechecks = [
-                self._recheck(part)
-                for part in difference.split_by_keys(batch_keys(self.selections[0], difference.keys))
-            ]
-            stable_differences.extend(stable for stable, _ in rechecks)
-            difference = TableDifference.union(unstable for _, unstable in rechecks)
-        return self._drop_false_positives(TableDifference.union(stable_differences)), difference.keys
+        elements = self._fetch_elements(difference.keys)
+        if self._has_hashed_key and not _has_all_keys(elements, difference):
+            raise TableRejectedError(
+                f"the key of {self.selections[0].table.name} depends on settings such as the time zone, so it cannot be"
+                " combined with --where; choose another key with --key"
+            )
+        return TableDifference.from_elements(*elements)
+
+    def recheck(self, difference: TableDifference) -> tuple[TableDifference, TableDifference]:
+        """Return the rows of ``difference`` that differ as before, and those that still differ but have changed."""
+        parts = difference.split_by_keys(batch_keys(self.selections[0], difference.keys))
+        stable, unstable = zip(*map(self._recheck_batch, parts), strict=True)
+        return TableDifference.union(stable), TableDifference.union(unstable)
 
     def fetch_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
         """Yield ``(key, first_row, second_row)`` for each of ``keys``. A missing row is None."""
@@ -142,8 +165,7 @@ class TablePair:
                     )
                 )
                 for key in batch.tolist():
-                    first, second = (spool.load(key) if key in spool else None for spool in spools)
-                    yield key, first, second
+                    yield key, spools[0].find(key), spools[1].find(key)
 
     def fetch_differing_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
         """Yield the results of :meth:`fetch_rows` for the rows that still differ."""
@@ -189,9 +211,7 @@ class TablePair:
 
     def _locate_difference(self, layout: SegmentLayout, totals: Sequence[tuple[int, int]]) -> TableDifference:
         row_count = max(count for count, _ in totals)
-        first, second = self._run_on_both(
-            lambda database, _: np.frombuffer(database.fetch_segment_digests(), (np.uint8, SEGMENT_DIGEST_BYTES))
-        )
+        first, second = self._run_on_both(lambda database, _: _unpack_segment_digests(database.fetch_segment_digests()))
         difference = self._diff_segments(layout, np.flatnonzero((first != second).any(axis=1)).tolist(), row_count)
         # A segment digest collision hides a difference in about one in a million comparisons.
         if not difference.accounts_for(*totals):
@@ -209,18 +229,32 @@ class TablePair:
         ]
         return (min(first for first, _ in bounds), max(last for _, last in bounds)) if bounds else None
 
-    def _recheck(self, difference: TableDifference) -> tuple[TableDifference, TableDifference]:
+    def _recheck_batch(self, difference: TableDifference) -> tuple[TableDifference, TableDifference]:
         keys = difference.keys
         totals = self._run_on_both(lambda database, selection: database.fetch_totals(selection, keys))
         if totals == (difference.first.totals, difference.second.totals):
             return difference, TableDifference.union([])
-        return difference.split_by_stability(
-            TableDifference.from_elements(
-                *self._run_on_both(lambda database, selection: database.fetch_elements_by_key(selection, keys))
-            )
-        )
+        return difference.split_by_stability(TableDifference.from_elements(*self._fetch_elements(keys)))
 
-    def _drop_false_positives(self, difference: TableDifference) -> TableDifference:
+    def _fetch_elements(self, keys: U64) -> tuple[Elements, Elements]:
+        return self._run_on_both(lambda database, selection: database.fetch_elements_by_key(selection, keys))
+
+    @property
+    def _has_hashed_key(self) -> bool:
+        return bool(self.selections[0].key) and not self.selections[0].has_integer_key
+
+    def _read_keys(self, read: Callable[[Database, Selection], Iterator[RawRow]]) -> TableDifference:
+        """Return the difference of the rows that ``read`` yields with their key fields, and keep its key values."""
+        sides = self._run_on_both(lambda database, selection: list(read(database, selection)))
+        first, second = (Elements.from_pairs((digest, key) for key, digest, _ in rows) for rows in sides)
+        difference = TableDifference.from_elements(first, second)
+        keys = set(difference.keys.tolist())
+        for database, selection, rows in zip(self.databases, self.selections, sides, strict=True):
+            parsers = [database.make_parser(field) for field in selection.key]
+            selection.key_values.update((key, convert_row(parsers, raw)) for key, _, raw in rows if key in keys)
+        return difference
+
+    def drop_false_positives(self, difference: TableDifference) -> TableDifference:
         """Return ``difference`` without the rows that differ only in formatting."""
         if has_canonical_text(self.selections):
             return difference
@@ -251,6 +285,9 @@ class TablePair:
         """Diff ``segments`` with an IBLT that grows until it decodes, or with a row listing if that is cheaper."""
         if not segments:
             return TableDifference.union([])
+        # An IBLT yields only the digests of the keys, and finding their values would take a third scan.
+        if self._has_hashed_key and total_count * len(segments) <= KEY_VALUES_MAX * SEGMENTS:
+            return self._read_keys(lambda database, selection: database.read_keys(selection, layout, segments))
         row_count, size = total_count, choose_subtable_size(self._estimate_elements(layout, segments))
         while (
             LISTING_SIZE_RATIO_MIN * CELL_DTYPE.itemsize * SUBTABLES * size < ELEMENT_BYTES * row_count
@@ -292,8 +329,26 @@ class TablePair:
 
     def _run_on_both(self, operation: Callable[[Database, Selection], T]) -> tuple[T, T]:
         """Run ``operation`` on both databases concurrently."""
+
+        def run(database: Database, selection: Selection) -> T:
+            with database.use_user_settings() if selection.where else nullcontext():
+                return operation(database, selection)
+
         first, second = self.connections.run_concurrently(
-            [partial(operation, *arguments) for arguments in zip(self.databases, self.selections, strict=True)],
+            [partial(run, *arguments) for arguments in zip(self.databases, self.selections, strict=True)],
             [selection.table for selection in self.selections],
         )
         return first, second
+
+
+def _unpack_segment_digests(data: bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(data.ljust(SEGMENTS * SEGMENT_DIGEST_BYTES, b"\0"), np.uint8).reshape(SEGMENTS, -1)
+
+
+def _has_all_keys(elements: tuple[Elements, Elements], difference: TableDifference) -> bool:
+    """Return True if each row of ``difference`` is among the ``elements`` of its table exactly once."""
+    sides = zip((difference.first, difference.second), elements, strict=True)
+    return all(
+        np.array_equal(np.sort(found.keys[is_in(found.keys, expected.keys)]), np.sort(expected.keys))
+        for expected, found in sides
+    )

@@ -56,6 +56,10 @@ class TableDifference:
         """The sorted keys of all rows that differ."""
         return np.sort(np.concatenate((self.first.keys, self.only_second)))
 
+    def swap_sides(self) -> TableDifference:
+        """Return the difference with the second table first."""
+        return TableDifference(self.second, self.first)
+
     def accounts_for(self, first_totals: tuple[int, int], second_totals: tuple[int, int]) -> bool:
         """Return True if this difference accounts for the mismatch in the tables' totals (row count and digest XOR)."""
         (first_count, first_xor), (second_count, second_xor) = self.first.totals, self.second.totals

@@ -29,6 +29,10 @@ class TableRejectedError(TablesError):
     """A table or column cannot be compared or written safely. The message gives the reason and the remedy."""
 
 
+class UndoFileError(TablesError):
+    """The undo file cannot be written or read."""
+
+
 class Risk(StrEnum):
     """A hazard that makes an operation stop, unless the user accepts it with ``--allow``."""
 
@@ -44,13 +48,24 @@ class Risk(StrEnum):
     """Functions that a less privileged role controls run with the caller's privileges."""
 
 
+class Outcome(StrEnum):
+    """The state of a table when a command has finished with it."""
+
+    EQUAL = "equal"
+    DIFFERENT = "different"
+    UNDECIDED = "undecided"
+    """No row is known to differ, but some kept changing, or the user's condition selected none."""
+    SKIPPED = "skipped"
+    """An error ended the work on the table."""
+
+
 class Cause(Enum):
     """The category of a rejection, which determines whether and how the row is retried."""
 
     PERMANENT = auto()
     """Retrying is futile, for example because the column cannot hold the value."""
     CONCURRENT = auto()
-    """Another session modified or locked the row. It is retried after the next comparison."""
+    """Another session modified or locked the row, or its parent must change. It is retried after a new comparison."""
     REFERENCE = auto()
     """A foreign key would be violated. The row is retried after other rows, and then together with them."""
     UNIQUE = auto()

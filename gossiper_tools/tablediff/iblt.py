@@ -63,6 +63,11 @@ class Elements:
         return cls(np.concatenate([part.digests for part in parts]), np.concatenate([part.keys for part in parts]))
 
     @classmethod
+    def from_pairs(cls, pairs: Iterable[tuple[int, int]]) -> Elements:
+        """Collect (digest, key) pairs."""
+        return cls(*np.array(list(pairs), np.uint64).reshape(-1, 2).T.copy())
+
+    @classmethod
     def unpack(cls, packed: Iterable[bytes]) -> Elements:
         """Decode the big-endian (digest, key) pairs that PostgreSQL and MySQL return, and sort them by key."""
         pairs = (np.frombuffer(chunk, ">u8").reshape(-1, 2).T.astype(np.uint64) for chunk in packed)

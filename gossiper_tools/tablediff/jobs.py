@@ -2,55 +2,37 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
 
-from gossiper_tools.tablediff.catalog import TableRequest
-from gossiper_tools.tablediff.comparison import TablePair
-from gossiper_tools.tablediff.connections import DatabasePair
 from gossiper_tools.tablediff.dialects import create_target
-from gossiper_tools.tablediff.dialects.base import batch_keys
+from gossiper_tools.tablediff.dialects.base import Database, batch_keys
 from gossiper_tools.tablediff.dialects.target import Action, Target, WriteRequest
 from gossiper_tools.tablediff.difference import TableDifference
 from gossiper_tools.tablediff.errors import (
     Cause,
     ConnectionLostError,
+    Outcome,
     Rejection,
     Risk,
     TableRejectedError,
     TablesError,
     UnwritableRowsError,
 )
-from gossiper_tools.tablediff.iblt import U64, Elements, is_in
+from gossiper_tools.tablediff.iblt import U64, is_in
+from gossiper_tools.tablediff.schema import Selection
 from gossiper_tools.tablediff.spool import RowSpool
 from gossiper_tools.tablediff.values import Row, format_value
 from gossiper_tools.tablediff.writing import BATCH_BYTES_MAX, LOOKUP_VALUES_MAX, MODIFIED, Batch, Change
 
 #: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
 ROWS_PER_BATCH: Final = 5_000
-
-_OUTSIDE_CONDITION: Final = Rejection("the row that would be overwritten does not match --where")
-
-
-@dataclass(frozen=True, slots=True)
-class RepairSettings:
-    """The settings that all tables of a repair share."""
-
-    source: int
-    """The index of the authoritative database: 0 for A, or 1 for B."""
-    where: str | None
-    lag_seconds: float
-    is_dry_run: bool
-
-    @property
-    def target(self) -> int:
-        """The index of the database that is written."""
-        return 1 - self.source
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -72,11 +54,14 @@ class ChangeSet:
         return ChangeSet(*(part[~is_in(part, keys)] for part in (self.upsert_keys, self.delete_keys)))
 
 
-class TableJob:
-    """The repair of one table.
+class TableJob(ABC):
+    """The work that makes one table equal to its source, which is another table or an undo file.
 
     Attributes:
-        difference: The rows that differed at the last comparison.
+        database: The database that is written.
+        selection: The columns of the table that is written. It is available once the table ``is_compared``.
+        difference: The rows that differed at the last comparison, with those of the source first.
+        missing_count: The number of rows that must be inserted before any row may be deleted.
         changes: The rows that remain to be written.
         rejections: The reason why a row was not written, by key.
         counts: The number of rows that were written, by action.
@@ -84,11 +69,13 @@ class TableJob:
         error: The error that ended the repair of this table.
     """
 
-    def __init__(self, request: TableRequest, connections: DatabasePair, settings: RepairSettings) -> None:
-        self.request: Final = request
-        self._connections = connections
-        self._settings = settings
-        self.difference = TableDifference.union([])
+    def __init__(self, label: str, database: Database, source: Database) -> None:
+        self.label: Final = label
+        self.database: Final = database
+        self.source: Final = source
+        self.selection: Selection
+        self.difference = self._unsettled = TableDifference.union([])
+        self.missing_count = 0
         self.changes = ChangeSet(np.empty(0, np.uint64), np.empty(0, np.uint64))
         self._target: Target | None = None
         self.rejections: dict[int, Rejection] = {}
@@ -96,8 +83,43 @@ class TableJob:
         self.unconfirmed_count = 0
         self.writing_seconds = 0.0
         self.error: TablesError | None = None
-        self._unsettled_count = 0
         self._written_before_comparison: int | None = None
+
+    @abstractmethod
+    def fetch_source_rows(self, keys: U64) -> RowSpool:
+        """Return the source's rows for one batch of ``keys``."""
+
+    @abstractmethod
+    def list_exclusions(self) -> dict[int, Rejection]:
+        """Return the differing rows that this job must leave alone, by key."""
+
+    @abstractmethod
+    def create_request(self) -> WriteRequest:
+        """Return the description from which :attr:`target` is created."""
+
+    @property
+    def notes(self) -> list[str]:
+        """The side effects and omissions that the user must know about."""
+        return list(self.target.notes.values()) if self.has_target else []
+
+    @property
+    def outcome(self) -> Outcome:
+        """The state of the table at its last comparison."""
+        if self.error is not None:
+            return Outcome.SKIPPED
+        if len(self.difference.keys):
+            return Outcome.DIFFERENT
+        return Outcome.UNDECIDED if len(self._unsettled.keys) else Outcome.EQUAL
+
+    @property
+    def is_compared(self) -> bool:
+        """Whether a comparison has succeeded."""
+        return self._written_before_comparison is not None
+
+    @property
+    def differing_keys(self) -> U64:
+        """The keys of the rows that differed at the last comparison, including the unsettled ones."""
+        return np.union1d(self.difference.keys, self._unsettled.keys)
 
     @property
     def has_target(self) -> bool:
@@ -119,7 +141,7 @@ class TableJob:
     def remaining_count(self) -> int:
         """The number of rows that differed at the last comparison and have not been written since."""
         written_since = self.counts.total() - (self._written_before_comparison or 0)
-        return len(self.difference.keys) + self._unsettled_count - written_since
+        return len(self.differing_keys) - written_since
 
     @contextmanager
     def catch_errors(self) -> Iterator[None]:
@@ -130,36 +152,17 @@ class TableJob:
             raise
         except TablesError as error:
             self.error = error
-        self._connections.refresh()  # An open snapshot would block other sessions, including our own SQLite writer.
+        # An open snapshot would block other sessions, including our own SQLite writer.
+        self.database.refresh()
+        self.source.refresh()
 
-    def open(self) -> None:
-        """Read the schema of both tables."""
-        self._filtered_pair = self.request.open(self._connections, self._settings.where)
-        self.pair: TablePair = self._filtered_pair.without_filter()
-
-    def compare(self) -> None:
-        """Compare the tables, and forget the rejections of the rows that have changed since the last comparison."""
-        self.pair.check_keys()  # Without a unique index, another session can add a duplicate between two comparisons.
-        # A row that matches the filter in only one table may still exist in the other, so the recheck is unfiltered.
-        difference, unsettled = self.pair.settle(self._filtered_pair.find_difference(), self._settings.lag_seconds)
-        if len(difference.keys) or self.counts.total():
-            self._check_columns()
+    def record_comparison(self, difference: TableDifference, unsettled: TableDifference) -> None:
+        """Adopt the result of a comparison, and forget the rejections of the rows that have changed since the last."""
         if self.rejections:
             unchanged = set(self.difference.split_by_stability(difference)[0].keys.tolist())
             self.rejections = {key: rejection for key, rejection in self.rejections.items() if key in unchanged}
         self.difference = TableDifference(difference.first.sort_by_key(), difference.second.sort_by_key())
-        self._unsettled_count, self._written_before_comparison = len(unsettled), self.counts.total()
-
-    def _check_columns(self) -> None:
-        """Check that the result of the comparison still applies to the whole table.
-
-        Raises:
-            TableRejectedError: A column was added, dropped or converted since the schema was read.
-        """
-        for database, selection in zip(self.pair.databases, self.pair.selections, strict=True):
-            tables = (selection.table, database.describe(selection.table.name))
-            if len({tuple((column.name, column.type) for column in table.columns) for table in tables}) > 1:
-                raise TableRejectedError(f"{selection.table.name} was altered during the repair; run it again")
+        self._unsettled, self._written_before_comparison = unsettled, self.counts.total()
 
     def has_fresh_differences(self) -> bool:
         """Return True if some rows differ for no reason other than concurrent writes."""
@@ -171,45 +174,24 @@ class TableJob:
         Raises:
             TableRejectedError: The table cannot be written safely.
         """
-        if len(self.difference.keys) and not self.pair.selections[0].key:
+        # A selection keeps the user's condition if its key is unique only within it.
+        if len(self.difference.keys) and (not self.selection.key or self.selection.where):
             raise TableRejectedError(
-                f"{self.request.label} differs, but it has no key by which its rows could be repaired; name the columns"
-                " that identify a row with --key"
+                f"{self.label} differs, but it has no key by which its rows could be repaired; name the columns that"
+                " identify each row of the whole table with --key"
             )
-        futile = [key for key, rejection in self.rejections.items() if rejection.cause is Cause.PERMANENT]
-        source_keys, target_keys = self._source_elements.keys, self._target_elements.keys
-        changes = ChangeSet(source_keys, target_keys[~is_in(target_keys, source_keys)])
-        self.changes = changes.exclude_keys(np.array(futile, np.uint64)).exclude_keys(self._reject_unselected())
+        self.changes = ChangeSet(self.difference.first.keys, self.difference.only_second)
+        self.exclude(self.list_exclusions())
+        insert_count = int(is_in(self.difference.only_first, self.changes.upsert_keys).sum())
+        self.missing_count = insert_count + len(self._unsettled.only_first)
+        self.exclude({key: item for key, item in self.rejections.items() if item.cause is Cause.PERMANENT})
         if len(self.changes.keys) and self._target is None:
-            source, target = self._settings.source, self._settings.target
-            databases, selections = self.pair.databases, self._filtered_pair.selections
-            self._target = create_target(
-                WriteRequest(
-                    databases[target],
-                    selections[target],
-                    databases[source],
-                    selections[source],
-                    is_dry_run=self._settings.is_dry_run,
-                )
-            )
+            self._target = create_target(self.create_request())
 
-    @property
-    def _source_elements(self) -> Elements:
-        return (self.difference.first, self.difference.second)[self._settings.source]
-
-    @property
-    def _target_elements(self) -> Elements:
-        return (self.difference.first, self.difference.second)[self._settings.target]
-
-    def _reject_unselected(self) -> U64:
-        """Reject the differing rows that the target has outside the user's condition, and return their keys."""
-        existing, side = self._target_elements.keys, self._settings.target
-        if self._settings.where is None:
-            return existing[:0]
-        selected = self.pair.databases[side].fetch_elements_by_key(self._filtered_pair.selections[side], existing)
-        unselected = np.setdiff1d(existing, selected.keys)
-        self.rejections.update(dict.fromkeys(unselected.tolist(), _OUTSIDE_CONDITION))
-        return unselected
+    def exclude(self, rejections: Mapping[int, Rejection]) -> None:
+        """Remove rows from the plan, and record why."""
+        self.rejections.update(rejections)
+        self.changes = self.changes.exclude_keys(np.array(list(rejections), np.uint64))
 
     def build_batches(self, keys: U64, stack: ExitStack | None = None) -> Iterator[Batch]:
         """Yield the batches that make the target's rows with ``keys`` match the source.
@@ -217,10 +199,9 @@ class TableJob:
         A row that has changed since it was compared, or that the target cannot hold, is rejected instead. A batch can
         be used until the next one is requested or, if a ``stack`` is given, until that is closed.
         """
-        source, selection = self.pair.databases[self._settings.source], self.pair.selections[self._settings.source]
-        for chunk in batch_keys(selection, np.sort(keys)):
+        for chunk in batch_keys(self.selection, np.sort(keys)):
             with ExitStack() as own_stack:
-                rows = (stack or own_stack).enter_context(source.fetch_rows(selection, chunk))
+                rows = (stack or own_stack).enter_context(self.fetch_source_rows(chunk))
                 self.target.wait_for_replication()
                 changes_by_action: defaultdict[Action, list[Change]] = defaultdict(list)
                 for action, change in self._list_changes(chunk, rows):
@@ -232,7 +213,7 @@ class TableJob:
 
     def _list_changes(self, keys: U64, rows: RowSpool) -> Iterator[tuple[Action, Change]]:
         target = self.target
-        digests, source_digests = self._target_elements.get_digests(keys), self._source_elements.get_digests(keys)
+        digests, source_digests = self.difference.second.get_digests(keys), self.difference.first.get_digests(keys)
         locators = self._fetch_locators(np.array(list(digests), np.uint64))
         partial_row = None
         if target.kept_fields and Risk.PARTIAL_ROWS not in target.database.allowed_risks:
@@ -267,18 +248,26 @@ class TableJob:
 
     def _fetch_locators(self, keys: U64) -> dict[int, Row]:
         """Return the key values of existing rows exactly as the target stores them."""
-        selection = self.pair.selections[self._settings.target]
+        selection = self.selection
         if selection.has_integer_key or not len(keys):
             return {key: (value,) for key, value in zip(keys.tolist(), keys.view(np.int64).tolist(), strict=True)}
         with self.target.database.fetch_rows(selection, keys, self.target.locator_fields) as rows:
             return {key: rows.load(key) for key in keys.tolist() if key in rows}
 
+    def fetch_rows(self, keys: U64) -> Iterator[tuple[int, Row | None, Row | None]]:
+        """Yield ``(key, source_row, target_row)`` for each of ``keys``. A missing row is None."""
+        for batch in batch_keys(self.selection, np.sort(keys)):
+            with self.fetch_source_rows(batch) as first, self.database.fetch_rows(self.selection, batch) as second:
+                for key in batch.tolist():
+                    yield key, first.find(key), second.find(key)
+
     def describe_rows(self, keys: Sequence[int]) -> Iterator[tuple[dict[str, str | None], str]]:
         """Yield the key values of each of these rows that still exists, and the reason why it was not repaired."""
-        first, second = (replace(side, fields=side.key) for side in self.pair.selections)
-        for key, *rows in TablePair(self._connections, (first, second)).fetch_rows(np.array(sorted(keys), np.uint64)):
+        for key, *rows in self.fetch_rows(np.array(keys, np.uint64)):
             if row := rows[0] or rows[1]:
-                values = {field.name: format_value(value) for field, value in zip(first.key, row, strict=True)}
+                values = {
+                    field.name: format_value(value) for field, value in zip(self.selection.key, row, strict=False)
+                }
                 yield values, self.rejections.get(key, MODIFIED).reason
 
 

@@ -1,6 +1,7 @@
 """Matches the names of tables and columns between two databases. This module does no I/O.
 
-An exact match always wins. Otherwise, names match regardless of case, provided that the match is unambiguous.
+An exact match always wins. Otherwise, names match regardless of case, and then also of underscores, provided that the
+match is unambiguous.
 """
 
 from __future__ import annotations
@@ -40,18 +41,26 @@ def _unquote(part: str) -> str:
     return part[1:-1].replace(2 * part[0], part[0]) if part[0] in '"`' else part
 
 
+def fold_name(name: str) -> str:
+    """Return the form in which ``TrackId`` equals ``track_id``."""
+    return name.casefold().replace("_", "")
+
+
 def find_name(name: str, candidates: Collection[str]) -> str | None:
     """Return the candidate that matches ``name``, or None if there is none.
 
     Raises:
-        TableRejectedError: Several candidates differ from ``name`` only in case.
+        TableRejectedError: Several candidates differ from ``name`` only in case and underscores.
     """
-    if name in candidates:
-        return name
-    matches = sorted({candidate for candidate in candidates if candidate.casefold() == name.casefold()})
-    if len(matches) > 1:
-        raise TableRejectedError(f"the name {name} is ambiguous: it matches {' and '.join(matches)}; spell it exactly")
-    return matches[0] if matches else None
+    for normalize in (str, str.casefold, fold_name):
+        matches = sorted({candidate for candidate in candidates if normalize(candidate) == normalize(name)})
+        if len(matches) > 1:
+            raise TableRejectedError(
+                f"the name {name} is ambiguous: it matches {' and '.join(matches)}; spell it exactly"
+            )
+        if matches:
+            return matches[0]
+    return None
 
 
 def match_names(
@@ -59,12 +68,16 @@ def match_names(
 ) -> list[tuple[str | None, str | None]]:
     """Pair every name with at most one name of the other list, or with None. ``mapping`` takes precedence."""
     pairs = dict(mapping)
-    for normalize in (str, str.casefold):
+    for normalize in (str, str.casefold, fold_name):
         groups: defaultdict[str, tuple[list[str], list[str]]] = defaultdict(lambda: ([], []))
         for side, (names, matched) in enumerate(((first, set(pairs)), (second, set(pairs.values())))):
             for name in names:
-                if name not in matched:
+                # Beside a table t, the leftovers _t and t_ are probably unrelated copies of it.
+                if name not in matched or normalize is fold_name:
                     groups[normalize(name)][side].append(name)
-        pairs |= {left[0]: right[0] for left, right in groups.values() if len(left) == len(right) == 1}
+        taken = set(pairs.values())
+        for left, right in groups.values():
+            if len(left) == len(right) == 1 and left[0] not in pairs and right[0] not in taken:
+                pairs[left[0]] = right[0]
     matched = set(pairs.values())
     return [*((name, pairs.get(name)) for name in first), *((None, name) for name in second if name not in matched)]

@@ -1,7 +1,7 @@
 """Performs a dry run, which needs only read access, and renders the planned changes as an SQL script.
 
-Nothing is written, so the dry run cannot verify values or unique constraints. It does predict which rows foreign keys
-rule out, because the script suspends their enforcement as a real repair does.
+Nothing is written, so the dry run cannot verify unique or check constraints. It does predict which values do not fit
+their columns, which rows foreign keys rule out, and which deletions must wait for those rows.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
 from gossiper_tools.tablediff.schema import Field
 from gossiper_tools.tablediff.values import Row, convert_row, escape_controls, normalize_row
 from gossiper_tools.tablediff.writing import (
+    UNREPLACED,
     Batch,
     Rejections,
     find_references,
@@ -35,6 +36,8 @@ from gossiper_tools.tablediff.writing import (
 SCRIPT_HEADER: Final = re.compile(rb"-- for .*; run it with: ")
 #: A planned change, identified by its table and key.
 _Node = tuple[Target, int]
+#: The key of the node that stands for all insertions into a table. No row has it.
+_ALL_INSERTIONS: Final = -1
 _UNCHECKED: Final = Rejection("its foreign keys can be checked only after it is written, which --apply does")
 _NEEDS_REINSERT: Final = Rejection("it must be deleted and inserted again, which --apply does")
 
@@ -74,7 +77,7 @@ def preview(jobs: Sequence[TableJob], script: TextIO | None, *, is_display_only:
             )
         script.write(f"{statement};\n")
     for job in jobs:
-        label = job.request.label
+        label = job.label
         script.writelines(_render_comment(f"{label}: {note}") for note in job.target.notes.values())
         for key, reason in job.describe_rows([key for key in job.changes.keys.tolist() if key in job.rejections]):
             names = ", ".join(f"{name} {value}" for name, value in key.items())
@@ -107,11 +110,14 @@ def _predict_rejections(jobs: Sequence[TableJob]) -> set[_Node]:
         for job in ordered:
             target = job.target
             with job.catch_errors():
-                is_needed = any((target.incoming, target.outgoing, target.guarded_columns, target.sequence_positions))
-                for batch in job.build_batches(job.changes.keys) if is_needed else ():
-                    forecast.add(batch)
-                    if batch.action is not Action.DELETE:  # A missing privilege must surface before the script starts.
-                        target.render_sequence_updates(batch.action, batch.load_rows())
+                if (
+                    len(job.changes.delete_keys)
+                    or target.incoming
+                    or target.outgoing
+                    or target.guarded_columns
+                    or target.sequence_positions
+                ):
+                    forecast.add_job(job)
             target.sequence_positions = dict.fromkeys(target.sequence_positions)
         if not any(job.error for job in ordered):  # Otherwise the forecast relies on changes that will not be made.
             break
@@ -140,7 +146,22 @@ class _Forecast:
         self._referenced_values: set[Hashable] = set()
         self.referenced: set[_Node] = set()
 
-    def add(self, batch: Batch) -> None:
+    def add_job(self, job: TableJob) -> None:
+        """Record the changes of one table. Its deletions require all of its insertions."""
+        target, inserted = job.target, list[_Node]()
+        for batch in job.build_batches(job.changes.keys):
+            self._add_batch(batch)
+            if batch.action is Action.INSERT:
+                inserted += [(target, change.key) for change in batch.changes]
+            if batch.action is not Action.DELETE:  # A missing privilege must surface before the script starts.
+                target.render_sequence_updates(batch.action, batch.load_rows())
+        all_insertions = (target, _ALL_INSERTIONS)
+        if len(inserted) == job.missing_count:
+            self._providers |= {node: node for node in (*inserted, all_insertions)}
+            self._requirements += [(all_insertions, node, UNREPLACED) for node in inserted]
+        self._requirements += [((target, key), all_insertions, UNREPLACED) for key in job.changes.delete_keys.tolist()]
+
+    def _add_batch(self, batch: Batch) -> None:
         """Record what the changes of ``batch`` provide and require."""
         target = batch.target
         if batch.action is not Action.INSERT:
@@ -155,10 +176,14 @@ class _Forecast:
                     for change in batch.changes
                     if change.key in changed_columns and target.is_affected(foreign_key, changed_columns[change.key])
                 ]
-                if changes and (foreign_key.cascades or not target.is_enforcing(batch.action, is_joint=True)):
+                # The database rejects an orphan itself, but it does not notice that a child gets another parent.
+                is_guarded = target.is_enforcing(batch.action, is_joint=True) and foreign_key.covers_key(
+                    target.selection
+                )
+                if changes and (foreign_key.cascades or not is_guarded):
                     self._add_removals(replace(batch, changes=changes), foreign_key)
         for foreign_key in target.outgoing:
-            indices = _find_indices(target, foreign_key.columns)
+            indices = target.selection.find_indices(foreign_key.columns)
             if batch.action is Action.DELETE or (batch.action is Action.UPDATE and indices):
                 self._providers |= {(foreign_key, identify(c.locator)): (target, c.key) for c in batch.changes}
             if batch.action is Action.DELETE:
@@ -170,7 +195,7 @@ class _Forecast:
             elif not is_unchanged or any(target.table.get_column(name).is_generated for name in foreign_key.columns):
                 self._rejections |= {(target, change.key): _UNCHECKED for change in batch.changes}
         for foreign_key in target.incoming if batch.action is not Action.DELETE else ():
-            if len(indices := _find_indices(target, foreign_key.parent_columns)) == len(foreign_key.columns):
+            if len(indices := target.selection.find_indices(foreign_key.parent_columns)) == len(foreign_key.columns):
                 for change, row in zip(batch.changes, batch.load_rows(), strict=True):
                     self._providers[foreign_key, _normalize(target, row, indices)] = (target, change.key)
 
@@ -235,7 +260,7 @@ class _Forecast:
             for node, rejection in dependents.pop(pending.pop(), ()):
                 rejections.setdefault(node, rejection)
                 pending.append(node)
-        return rejections
+        return {node: rejection for node, rejection in rejections.items() if node[1] != _ALL_INSERTIONS}
 
 
 def _qualify(rejection: Rejection) -> Rejection:
@@ -243,14 +268,8 @@ def _qualify(rejection: Rejection) -> Rejection:
     return Rejection(f"{rejection.reason.partition('; ')[0]}, but --apply may repair it together with other rows")
 
 
-def _find_indices(target: Target, names: Sequence[str]) -> list[int]:
-    """Return the indices of those columns in ``names`` that are compared."""
-    index_by_name = {field.name: index for index, field in enumerate(target.selection.fields)}
-    return [index_by_name[name] for name in names if name in index_by_name]
-
-
 def _get_field(target: Target, name: str) -> Field:
-    indices = _find_indices(target, [name])
+    indices = target.selection.find_indices([name])
     return target.selection.fields[indices[0]] if indices else Field.from_column(target.table.get_column(name))
 
 

@@ -83,6 +83,8 @@ class Column:
     """Whether every value in the column fits into a signed 64-bit integer."""
     is_generated: bool = False
     """Whether the database computes the column from other columns. Such a column is compared, but never written."""
+    is_reference: bool = False
+    """Whether the values may point to content outside the table, as those of a PostgreSQL large object do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,11 +146,18 @@ class Selection:
     """The user's SQL condition that selects the rows, or None for all rows."""
     use_native_hash: bool = False
     """Whether both databases format and hash values identically, so that they can use their native hash function."""
+    key_values: dict[int, tuple[object, ...]] = field(default_factory=dict, compare=False)
+    """The values behind the hashed keys of differing rows, by which an index finds them. Both tables share this."""
 
     @property
     def key(self) -> tuple[Field, ...]:
         """The fields that form the key."""
         return self.fields[: self.key_length]
+
+    def find_indices(self, names: Sequence[str]) -> list[int]:
+        """Return the indices of those columns in ``names`` that are among the fields."""
+        index_by_name = {field.name: index for index, field in enumerate(self.fields)}
+        return [index_by_name[name] for name in names if name in index_by_name]
 
     @property
     def has_unique_index(self) -> bool:
@@ -213,8 +222,17 @@ def create_selections(
         raise TableRejectedError(f"{tables[0].name} has no columns left to compare")
     field_pairs = [_create_fields(pair, tables) for pair in (*key, *others)]
     has_integer_key = len(key) == 1 and all(field.column.is_integer for field in field_pairs[0])
+    key_values: dict[int, tuple[object, ...]] = {}
     first, second = (
-        Selection(table, tuple(pair[side] for pair in field_pairs), len(key), has_integer_key, where, use_native_hash)
+        Selection(
+            table,
+            tuple(pair[side] for pair in field_pairs),
+            len(key),
+            has_integer_key,
+            where,
+            use_native_hash,
+            key_values,
+        )
         for side, table in enumerate(tables)
     )
     return first, second
@@ -264,6 +282,11 @@ def _create_fields(names: _NamePair, tables: tuple[Table, Table]) -> tuple[Field
             " --map-column, or leave it out with --exclude-columns"
         )
     first, second = tables[0].get_column(names[0]), tables[1].get_column(names[1])
+    if first.is_reference or second.is_reference:
+        raise TableRejectedError(
+            f"column {first.name} of {tables[0].name} holds oids, which may refer to large objects whose content is"
+            " neither compared nor copied; leave it out with --exclude-columns, or compare lo_get() of it in a view"
+        )
     kind = _find_common_kind(first, second, is_same_engine=tables[0].engine == tables[1].engine)
     if kind is None:
         raise TableRejectedError(

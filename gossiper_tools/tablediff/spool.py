@@ -59,6 +59,10 @@ class RowSpool:
         self._file.seek(offset)
         return convert_row(self._parsers, marshal.loads(self._file.read(size)))  # noqa: S302 - We wrote these bytes.
 
+    def find(self, key: int) -> Row | None:
+        """Return the values of a row, or None if there is no row with this key."""
+        return self.load(key) if key in self else None
+
     def close(self) -> None:
         """Delete the file."""
         self._file.close()

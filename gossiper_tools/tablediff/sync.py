@@ -2,77 +2,36 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, Literal, TextIO
 
 from gossiper_tools.tablediff.api import DEFAULT_LAG_SECONDS, validate_timing
-from gossiper_tools.tablediff.applying import Applier
-from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
-from gossiper_tools.tablediff.connections import open_databases
-from gossiper_tools.tablediff.dialects.target import Action
-from gossiper_tools.tablediff.errors import Risk, TablesError
-from gossiper_tools.tablediff.jobs import RepairSettings, TableJob
+from gossiper_tools.tablediff.catalog import NameSpec
+from gossiper_tools.tablediff.checks import TableCheck, plan_checks, run_checks
+from gossiper_tools.tablediff.connections import DEFAULT_TIMEOUT_SECONDS, ConnectionPool, DatabasePair
+from gossiper_tools.tablediff.dialects.target import Action, WriteRequest
+from gossiper_tools.tablediff.errors import Outcome, Rejection, Risk, TableRejectedError, TablesError
+from gossiper_tools.tablediff.iblt import U64
+from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.preview import preview
+from gossiper_tools.tablediff.runs import Run, TableRepair
+from gossiper_tools.tablediff.spool import RowSpool
+from gossiper_tools.tablediff.undo_file import UndoFile, list_columns
 
-#: The maximum number of times that the differing rows are written and the tables are compared again.
-_ROUNDS_MAX: Final = 4
-#: The maximum number of unrepaired rows that are listed in the result.
-_REPORTED_ROWS_MAX: Final = 20
+#: By default, a repair may delete this share of a table. More suggests a wrong source, key or direction.
+DEFAULT_DELETE_PERCENT_MAX: Final = 10
+#: By default, it may also delete this many rows, because one row can be a large share of a small table.
+DEFAULT_DELETE_ROWS_MAX: Final = 10
 
-
-@dataclass(frozen=True, slots=True)
-class UnrepairedRow:
-    """A row that could not be repaired.
-
-    Attributes:
-        key: The row's key values as text, by column name.
-        reason: A human-readable explanation of why the row was skipped.
-    """
-
-    key: dict[str, str | None]
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class TableRepair:
-    """The result of a table repair. In a dry run, the counts describe what would be written.
-
-    Attributes:
-        table: The name of the table.
-        inserted: The number of rows inserted in the target.
-        updated: The number of rows updated in the target.
-        deleted: The number of rows deleted from the target.
-        remaining: The number of rows that still differ. In a dry run, this includes the rows that would be repaired.
-        unrepaired_rows: Up to 20 of the rows that could not be repaired, with the reasons.
-        writing_seconds: The time spent reading and writing the repaired rows, excluding the comparisons.
-        notes: The triggers that do not fire, the sequences that are or are not advanced, and the accepted risks.
-        error: The reason why the repair of this table ended early, or None. The counts cover the earlier writes.
-        unconfirmed: The number of further rows that may have been written, because a commit was interrupted.
-    """
-
-    table: str
-    inserted: int
-    updated: int
-    deleted: int
-    remaining: int
-    unrepaired_rows: tuple[UnrepairedRow, ...]
-    writing_seconds: float = 0.0
-    notes: tuple[str, ...] = ()
-    error: str | None = None
-    unconfirmed: int = 0
-
-    @property
-    def completed(self) -> bool:
-        """True if the two tables are now equal."""
-        return not self.remaining and self.error is None
-
-
-def format_counts(result: TableRepair) -> str:
-    """Return the numbers of inserted, updated and deleted rows as text."""
-    text = f"{result.inserted:,} inserted, {result.updated:,} updated, {result.deleted:,} deleted"
-    return f"{text}, and possibly {result.unconfirmed:,} more in an unconfirmed commit" if result.unconfirmed else text
+_OUTSIDE_CONDITION: Final = Rejection("the source's row does not match --where; widen the condition to copy it")
+_LEFT_CONDITION: Final = Rejection("it no longer matches --where")
+_NOT_DELETED: Final = Rejection("it is kept because of --no-delete")
 
 
 def repair(
@@ -88,8 +47,12 @@ def repair(
     where: str | None = None,
     allow: Collection[str] = (),
     apply: bool = False,
+    delete: bool = True,
+    delete_percent_max: float | None = None,
+    undo_file: str | os.PathLike[str] | None = None,
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
+    timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS,
 ) -> TableRepair:
     """Make a table in one database equal to its copy in the ``source`` database, which is never written.
 
@@ -104,14 +67,18 @@ def repair(
         key: The columns that identify a row. The default is a unique key of either table.
         columns: The columns to compare and write in addition to the key. Defaults to all columns.
         exclude_columns: The columns to leave out. A missing row is inserted only if no column of its table is left out.
-        column_map: The name in B of each column of A that was renamed. Other names match regardless of case.
+        column_map: The name in B of each column of A that was renamed. Case and underscores need no mapping.
         where: An SQL condition, valid in both databases, that selects the rows to repair. Defaults to all rows.
         allow: The risks to accept: ``triggers``, ``partial-rows``, ``replication``, ``hidden-references`` and
             ``owner-code``.
         apply: Whether to write the changes. The default is a dry run.
+        delete: Whether to delete the rows that the source lacks. Otherwise they count as ``remaining``.
+        delete_percent_max: The share of a table that may be deleted. The default is 10 %, or 10 rows if that is more.
+        undo_file: A new file in which the previous rows are saved, for :func:`undo`. By default, none is written.
         sql: A text stream to which a dry run writes the SQL statements that would repair the table.
         lag_seconds: The delay in seconds before differing rows are rechecked. It should exceed the replication lag.
             Use 0 if there are no concurrent writes.
+        timeout_seconds: The deadline of each scan and recheck, in seconds.
 
     Returns:
         The number of rows written (or to be written, in a dry run), and the rows that could not be repaired.
@@ -122,8 +89,8 @@ def repair(
         DatabaseError: A database is unreachable or a query failed. Committed batches remain, and a note on the
             exception says how many rows they contain.
         TableRejectedError: The table cannot be repaired safely.
-        TablesError: Both URLs are the same database, and the repair might change its own source. Or a
-            statement cannot be written to ``sql`` exactly.
+        TablesError: Both URLs are the same database, and the repair might change its own source. Or it would
+            delete too many rows, ``undo_file`` cannot be created, or a statement cannot be written to ``sql`` exactly.
 
     Example:
         >>> import sqlite3
@@ -137,7 +104,7 @@ def repair(
         >>> result.completed, result.updated
         (True, 1)
     """
-    run = RepairRun(apply=apply, sql=sql)
+    run = RepairRun(apply=apply, sql=sql, undo_file=undo_file)
     (result,) = run.execute(
         (url_a, url_b),
         tables=[table],
@@ -148,9 +115,14 @@ def repair(
         column_map=column_map,
         where=where,
         allow=allow,
+        delete=delete,
+        delete_percent_max=delete_percent_max,
         lag_seconds=lag_seconds,
+        timeout_seconds=timeout_seconds,
     )
-    run.raise_first_error()
+    if (error := run.jobs[0].error) is not None:
+        with run.note_partial_results():
+            raise error
     return result
 
 
@@ -159,7 +131,7 @@ def repair_schema(
     url_b: str,
     *,
     tables: Sequence[NameSpec] | None = None,
-    schema: NameSpec | None = None,
+    schemas: Sequence[NameSpec] | None = None,
     exclude_tables: Collection[str] = (),
     table_map: Mapping[str, str] | None = None,
     source: Literal["A", "B"],
@@ -170,8 +142,13 @@ def repair_schema(
     where: str | None = None,
     allow: Collection[str] = (),
     apply: bool = False,
+    delete: bool = True,
+    delete_percent_max: float | None = None,
+    undo_file: str | os.PathLike[str] | None = None,
     sql: TextIO | None = None,
     lag_seconds: float = DEFAULT_LAG_SECONDS,
+    timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS,
+    jobs: int = 1,
 ) -> list[TableRepair]:
     """Repair several tables, or all tables of a schema, in the order that their foreign keys require.
 
@@ -181,8 +158,8 @@ def repair_schema(
     Args:
         url_a: The URL of database A.
         url_b: The URL of database B.
-        tables: The tables, each named as for :func:`repair`. Defaults to all tables of ``schema``.
-        schema: The schema, or a pair of its names in A and B. Defaults to each connection's default schema.
+        tables: The tables, each named as for :func:`repair`. Defaults to all tables of ``schemas``.
+        schemas: The schemas, each as a name or a pair of its names in A and B. Defaults to those of the connections.
         exclude_tables: The tables to leave out.
         table_map: The name in B of each table of A that was renamed. It cannot be combined with ``tables``.
         source: The authoritative database, as for :func:`repair`.
@@ -194,8 +171,13 @@ def repair_schema(
         where: An SQL condition that is valid for every table in both databases.
         allow: The risks to accept, as for :func:`repair`.
         apply: Whether to write the changes. The default is a dry run.
+        delete: Whether to delete the rows that the source lacks. Otherwise they count as ``remaining``.
+        delete_percent_max: The share of a table that may be deleted. The default is 10 %, or 10 rows if that is more.
+        undo_file: A new file in which the previous rows are saved, for :func:`undo`. By default, none is written.
         sql: A text stream to which a dry run writes the SQL statements that would repair the tables.
         lag_seconds: The delay in seconds before differing rows are rechecked.
+        timeout_seconds: The deadline of each scan and recheck of a table, in seconds.
+        jobs: The number of tables that are compared concurrently. One connection writes all of them.
 
     Returns:
         One result per table. If a table could not be compared or written, its ``error`` says why.
@@ -205,7 +187,8 @@ def repair_schema(
         TypeError: A list of names was given as a single string, or ``apply`` is not a bool.
         DatabaseError: A database is unreachable. Notes on the exception say how many rows were written before.
         TablesError: There are no tables, an excluded or mapped table or column does not exist, the repair might
-            change its own source, or a statement cannot be written to ``sql`` exactly.
+            change its own source or would delete too many rows, ``undo_file`` cannot be created, or a statement cannot
+            be written to ``sql`` exactly.
 
     Example:
         >>> import sqlite3
@@ -221,10 +204,11 @@ def repair_schema(
         >>> [(result.table, result.inserted, result.completed) for result in results]
         [('customers', 1, True), ('orders', 1, True)]
     """
-    return RepairRun(apply=apply, sql=sql).execute(
+    return RepairRun(apply=apply, sql=sql, undo_file=undo_file).execute(
         (url_a, url_b),
         tables=tables,
-        schema=schema,
+        schemas=schemas,
+        jobs=jobs,
         exclude_tables=exclude_tables,
         table_map=table_map,
         source=source,
@@ -234,95 +218,212 @@ def repair_schema(
         column_map=column_map,
         where=where,
         allow=allow,
+        delete=delete,
+        delete_percent_max=delete_percent_max,
         lag_seconds=lag_seconds,
+        timeout_seconds=timeout_seconds,
     )
 
 
-class RepairRun:
-    """One repair or dry run of a list of tables. Its results remain available if it is interrupted."""
+@dataclass(frozen=True, slots=True)
+class _Settings:
+    """The settings that all tables of a repair share."""
 
-    def __init__(self, *, apply: bool, sql: TextIO | None, is_display_only: bool = False) -> None:
-        if not isinstance(apply, bool):  # The string "false" is true.
-            raise TypeError(f"apply must be True or False, got {apply!r}")
-        self._apply = apply
-        self._sql = sql
-        self._is_display_only = is_display_only
-        self._jobs: list[TableJob] = []
-        self._step = "connecting"
+    source: int
+    """The index of the authoritative database: 0 for A, or 1 for B."""
+    where: str | None
+    may_delete: bool
+    delete_percent_max: float | None
+    lag_seconds: float
+    is_dry_run: bool
+
+
+class _RepairJob(TableJob):
+    """The repair of one table from its copy in the other database."""
+
+    def __init__(self, check: TableCheck, connections: DatabasePair, settings: _Settings) -> None:
+        databases = connections.databases
+        super().__init__(check.request.label, databases[1 - settings.source], databases[settings.source])
+        self.check: Final = check
+        self._settings = settings
 
     @property
-    def status(self) -> str:
-        """A description of the current step, for a progress display."""
-        written_count = sum(job.counts.total() for job in self._jobs)
-        return f"{self._step} ({written_count:,} rows written)" if self._apply and written_count else self._step
+    def notes(self) -> list[str]:
+        return [*self.check.notes, *super().notes]
+
+    @property
+    def outcome(self) -> Outcome:
+        # The repair itself may have deleted all selected rows.
+        if self.error is None and not self.counts.total():
+            return self.check.outcome
+        return super().outcome
+
+    def adopt_check(self) -> None:
+        """Adopt the result of the finished check, or raise its error."""
+        check, source = self.check, self._settings.source
+        if check.error is not None:
+            raise check.error
+        self.selection, self.source_selection = check.selections[1 - source], check.selections[source]
+        if len(check.difference.keys) or self.counts.total():
+            self._check_columns()
+        if source == 0:
+            self.record_comparison(check.difference, check.unsettled)
+        else:
+            self.record_comparison(check.difference.swap_sides(), check.unsettled.swap_sides())
+
+    def _check_columns(self) -> None:
+        """Raise :class:`TableRejectedError` if the comparison no longer covers the columns that the tables have."""
+        for database, table in ((self.source, self.source_selection.table), (self.database, self.selection.table)):
+            if list_columns(database.describe(table.name)) != list_columns(table):
+                raise TableRejectedError(f"{table.name} was altered during the repair; run it again")
+
+    def fetch_source_rows(self, keys: U64) -> RowSpool:
+        return self.source.fetch_rows(self.source_selection, keys)
+
+    def list_exclusions(self) -> dict[int, Rejection]:
+        where, extra_keys = self._settings.where, self.difference.only_second
+        # Copying such a row would take data out of the selection, and deleting it would lose a row that the source has.
+        unselected = self.source.find_unselected(self.source_selection, where, self.difference.first.keys)
+        exclusions = dict.fromkeys(unselected, _OUTSIDE_CONDITION)
+        if not self._settings.may_delete:
+            return exclusions | dict.fromkeys(extra_keys.tolist(), _NOT_DELETED)
+        return exclusions | dict.fromkeys(
+            self.database.find_unselected(self.selection, where, extra_keys), _LEFT_CONDITION
+        )
+
+    def create_request(self) -> WriteRequest:
+        settings = self._settings
+        return WriteRequest(
+            self.database, self.selection, self.source, self.source_selection, settings.is_dry_run, settings.where
+        )
+
+    def describe_excess_deletions(self) -> str | None:
+        """Return by how much the deletions of all rounds together exceed the limit, or None if they do not."""
+        if not len(self.changes.delete_keys):
+            return None
+        count, percent_max = (
+            self.counts[Action.DELETE] + len(self.changes.delete_keys),
+            self._settings.delete_percent_max,
+        )
+        if percent_max is None:
+            percent_max = DEFAULT_DELETE_PERCENT_MAX if count > DEFAULT_DELETE_ROWS_MAX else 100
+        row_count = self.check.counts[1 - self._settings.source]
+        if self._settings.where is not None and 100 * count > percent_max * row_count:
+            ((row_count,),) = self.database.execute(f"select count(*) from {self.selection.table.sql_name}")
+        row_count = max(count, row_count + self.counts[Action.DELETE] - self.counts[Action.INSERT])
+        if 100 * count <= percent_max * row_count:
+            return None
+        return f"{count:,} of {row_count:,} rows of {self.label} ({math.ceil(100 * count / row_count)} %)"
+
+
+class RepairRun(Run[_RepairJob]):
+    """One repair or dry run of a list of tables."""
+
+    def __init__(
+        self,
+        *,
+        apply: bool,
+        sql: TextIO | None,
+        undo_file: str | os.PathLike[str] | None,
+        is_display_only: bool = False,
+    ) -> None:
+        _check_flag("apply", apply)
+        if apply and sql is not None:
+            raise ValueError("sql cannot be combined with apply, because it is only for dry runs")
+        super().__init__(apply=apply)
+        self.undo_file: Final = UndoFile(Path(undo_file)) if apply and undo_file is not None else None
+        self._sql = sql
+        self._is_display_only = is_display_only
 
     def execute(
         self,
         urls: tuple[str, str],
         *,
-        tables: Sequence[NameSpec] | None,
-        schema: NameSpec | None = None,
-        exclude_tables: Collection[str] = (),
-        table_map: Mapping[str, str] | None = None,
         source: str,
         where: str | None,
         allow: Collection[str],
+        delete: bool,
+        delete_percent_max: float | None,
         lag_seconds: float,
-        **column_options: Any,
+        timeout_seconds: float,
+        jobs: int = 1,
+        **selection_options: Any,
     ) -> list[TableRepair]:
         """Perform the repair, with the arguments, results and errors of :func:`repair_schema`."""
         if source not in ("A", "B"):
             raise ValueError(f"source must be 'A' or 'B', got {source!r}")
-        if self._apply and self._sql is not None:
-            raise ValueError("sql cannot be combined with apply, because it is only for dry runs")
+        _check_flag("delete", delete)
+        if delete_percent_max is not None and not 0 <= delete_percent_max <= 100:
+            raise ValueError(f"delete_percent_max must be between 0 and 100, got {delete_percent_max!r}")
         validate_timing(lag_seconds)
-        options = create_column_options(**column_options)
-        settings = RepairSettings("AB".index(source), where, lag_seconds, is_dry_run=not self._apply)
-        try:
-            with open_databases(urls, allow=allow, writable=settings.target if self._apply else None) as connections:
-                requests = plan_tables(
-                    connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
-                )
-                self._jobs = [TableJob(request, connections, settings) for request in requests]
-                for job in self._jobs:
-                    self._step = f"comparing {job.request.label}"
-                    with job.catch_errors():
-                        job.open()
-                        job.compare()
-                self._check_distinct_targets(settings.target)
-                self._check_sources(settings)
+        target = "BA".index(source)
+        self._settings = _Settings(1 - target, where, delete, delete_percent_max, lag_seconds, not self._apply)
+        self._pool = ConnectionPool(
+            urls, allow=allow, writable=target if self._apply else None, jobs=jobs, timeout_seconds=timeout_seconds
+        )
+        with self.note_partial_results(), self._pool as pool, ExitStack() as stack:
+            checks = plan_checks(pool, where=where, **selection_options)
+            connections = stack.enter_context(pool.acquire(has_deadline=False))
+            if self.undo_file is not None:
+                stack.enter_context(self.undo_file.create(connections.databases[target].fetch_address(), allow))
                 connections.refresh()
-                if self._apply:
-                    self._write(fires_triggers=Risk.TRIGGERS in allow)
-                else:
-                    self._plan()
-                    preview(self._jobs, self._sql, is_display_only=self._is_display_only)
-                return [self._build_result(job) for job in self._jobs]
-        except BaseException as error:
-            self._add_notes(error)
-            raise
+            self.jobs = [_RepairJob(check, connections, self._settings) for check in checks]
+            self.compare(self.jobs)
+            self._check_distinct_targets()
+            self._check_sources()
+            connections.refresh()
+            if self._apply:
+                self.write(self.undo_file)
+            else:
+                self.plan()
+                preview(self.jobs, self._sql, is_display_only=self._is_display_only)
+            return self.build_results()
 
-    def _check_distinct_targets(self, side: int) -> None:
+    def compare(self, jobs: Sequence[_RepairJob]) -> None:
+        """Compare the tables of ``jobs`` with their sources."""
+        job_by_check = {job.check: job for job in jobs}
+        for check in job_by_check:
+            check.reset()
+        for check in run_checks(self._pool, list(job_by_check), self._settings.lag_seconds, self.progress):
+            with job_by_check[check].catch_errors():
+                job_by_check[check].adopt_check()
+
+    def plan(self) -> None:
+        """Decide which rows to write.
+
+        Raises:
+            TablesError: Too much of a table would be deleted. The mistake behind that probably affects all tables.
+        """
+        super().plan()
+        if excesses := [text for job in self.list_active_jobs() if (text := job.describe_excess_deletions())]:
+            further = "further " if self.list_partial_results() else ""
+            raise TablesError(
+                f"nothing {further}was written: the repair would delete {', and '.join(excesses)}; allow that with"
+                " --max-delete PERCENT, or keep those rows with --no-delete"
+            )
+
+    def _check_distinct_targets(self) -> None:
         """Check that no table is written twice, in which case each source would undo the repair from the other.
 
         Raises:
             TablesError: Two pairs have the same target.
         """
-        counts = Counter(job.pair.selections[side].table.name for job in self._list_active_jobs())
+        counts = Counter(job.selection.table.name for job in self.list_active_jobs())
         if repeated := [name for name, count in counts.items() if count > 1]:
             raise TablesError(f"{repeated[0]} is named more than once as a table to write; nothing was written")
 
-    def _check_sources(self, settings: RepairSettings) -> None:
+    def _check_sources(self) -> None:
         """Check that no write can change a source, which is possible if both URLs are the same database.
 
         Raises:
             TablesError: A write could reach a source.
         """
-        pairs = [job.pair for job in self._list_active_jobs()]
-        targets = [(pair.databases[settings.target], pair.selections[settings.target].table) for pair in pairs]
-        written = {database.locate(table) for database, table in targets if not table.unwritable_reason}
-        for pair in pairs:
-            source, table = pair.databases[settings.source], pair.selections[settings.source].table
+        jobs = self.list_active_jobs()
+        written = {
+            job.database.locate(job.selection.table) for job in jobs if not job.selection.table.unwritable_reason
+        }
+        for job in jobs:
+            source, table = job.source, job.source_selection.table
             location = source.locate(table)
             if not any(database == location[0] for database, _ in written):
                 continue
@@ -336,72 +437,7 @@ class RepairRun:
                 continue
             raise TablesError(f"nothing was written: A and B are the same database, and {table.name} {problem}")
 
-    def _plan(self) -> None:
-        for job in self._list_active_jobs():
-            self._step = f"planning {job.request.label}"
-            with job.catch_errors():
-                job.plan()
 
-    def _list_active_jobs(self) -> list[TableJob]:
-        return [job for job in self._jobs if job.error is None]
-
-    def _write(self, *, fires_triggers: bool) -> None:
-        """Write and compare again, until nothing differs that another round could repair."""
-        for round_number in range(_ROUNDS_MAX):
-            self._plan()
-            self._step = "repairing"
-            Applier(self._jobs).apply()
-            has_written = not all(job.is_verified for job in self._list_active_jobs())
-            for job in self._list_active_jobs():
-                # A trigger may have written to any table.
-                if not job.is_verified or job.has_fresh_differences() or (has_written and fires_triggers):
-                    self._step = f"comparing {job.request.label} again"
-                    with job.catch_errors():
-                        job.compare()
-            if (round_number and not has_written) or not any(
-                job.has_fresh_differences() for job in self._list_active_jobs()
-            ):
-                return
-
-    def _build_result(self, job: TableJob) -> TableRepair:
-        unrepaired: list[UnrepairedRow] = []
-        if job.error is None:
-            keys = job.difference.keys.tolist() if self._apply else sorted(job.rejections)
-            # One row for each distinct reason comes first, so that a frequent reason does not hide the others.
-            examples = {job.rejections.get(key): key for key in reversed(keys)}
-            reported = list(dict.fromkeys((*sorted(examples.values()), *keys[:_REPORTED_ROWS_MAX])))[
-                :_REPORTED_ROWS_MAX
-            ]
-            with job.catch_errors():
-                unrepaired = [UnrepairedRow(*row) for row in job.describe_rows(reported)]
-        return replace(self._summarize(job), unrepaired_rows=tuple(unrepaired))
-
-    def _summarize(self, job: TableJob) -> TableRepair:
-        return TableRepair(
-            table=job.request.label,
-            inserted=job.counts[Action.INSERT],
-            updated=job.counts[Action.UPDATE],
-            deleted=job.counts[Action.DELETE],
-            remaining=job.remaining_count + (0 if self._apply else job.counts.total()),
-            unrepaired_rows=(),
-            writing_seconds=job.writing_seconds,
-            notes=tuple(job.target.notes.values()) if job.has_target else (),
-            error=None if job.error is None else str(job.error),
-            unconfirmed=job.unconfirmed_count,
-        )
-
-    def list_partial_results(self) -> list[TableRepair]:
-        """Return the results of the tables that were written before the repair was interrupted."""
-        jobs = [job for job in self._jobs if self._apply and (job.counts.total() or job.unconfirmed_count)]
-        return [replace(self._summarize(job), error=str(job.error or "the repair was interrupted")) for job in jobs]
-
-    def _add_notes(self, error: BaseException) -> None:
-        for result in self.list_partial_results():
-            error.add_note(f"{result.table}: {format_counts(result)}")
-
-    def raise_first_error(self) -> None:
-        """Raise the error that ended the repair of a table, if there was one."""
-        error: TablesError | None = next((job.error for job in self._jobs if job.error), None)
-        if error is not None:
-            self._add_notes(error)
-            raise error
+def _check_flag(name: str, value: object) -> None:
+    if not isinstance(value, bool):  # The string "false" is true.
+        raise TypeError(f"{name} must be True or False, got {value!r}")

@@ -5,7 +5,11 @@ Invariants:
 1. A row is written only while it is locked, and only if it still has the digest that was compared.
 2. A transaction is committed only if every written row reads back as the source row, and every foreign key holds.
 3. No cascade runs, so no row changes other than the ones in the batches.
-4. A row that breaks one of these rules is reported with the reason. The transaction is rolled back and repeated
+4. A row is deleted only if its table lacks no row of the source after the commit. Any missing row may be its
+   replacement under another key, such as one that the target has rounded.
+5. A row that stays keeps its parent. Another row cannot inherit it by taking over the referenced value.
+6. The previous state of a row is in the undo file before the change is committed.
+7. A row that breaks one of these rules is reported with the reason. The transaction is rolled back and repeated
    without it.
 
 An ordinary transaction writes one batch. A joint transaction writes the rows that failed because of each other, such as
@@ -14,13 +18,15 @@ rows that swap a unique value or reference each other in a cycle, and checks the
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from operator import xor
 from typing import Any, Final
+
+import numpy as np
 
 from gossiper_tools.tablediff.dialects.server import Server
 from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, quote_value
@@ -33,7 +39,8 @@ from gossiper_tools.tablediff.errors import (
     UnwritableRowsError,
 )
 from gossiper_tools.tablediff.schema import Field, Table
-from gossiper_tools.tablediff.spool import RowSpool
+from gossiper_tools.tablediff.spool import RawRow, RowSpool
+from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile
 from gossiper_tools.tablediff.values import Row, convert_row, find_differing_fields, normalize_row
 
 #: The size of the source rows of one batch, which bounds the memory that writing needs. A larger row is a batch.
@@ -55,6 +62,13 @@ _HIDDEN_REFERENCES: Final = Rejection(
 _CANNOT_REINSERT: Final = Rejection(
     "it cannot be updated in place, usually because rows swap a unique value, and the rows that reference it prevent"
     " deleting and inserting it again; give one of the swapping rows an unused value by hand, and repair again",
+    Cause.REFERENCE,
+)
+_EQUAL_KEY: Final = Rejection(
+    "a key in its batch equals that of another row under the target's collation", Cause.UNIQUE
+)
+UNREPLACED: Final = Rejection(
+    "it is kept, because a row that may replace it cannot be inserted; correct that row, or exclude it with --where",
     Cause.REFERENCE,
 )
 UNRESOLVED: Final = Rejection("it depends on a long chain of rows that could not be written", Cause.REFERENCE)
@@ -100,6 +114,14 @@ class Batch:
         else:
             keys = [target.encode_locator(change.locator) for change in changes]
         return target.render_in(target.locator_fields, keys, qualifier, parameters)
+
+    def read_stored_rows(self, *, with_values: bool) -> tuple[SavedTable, Iterator[RawRow]]:
+        """Return the target's current rows for the changes, in the form in which the undo file saves them."""
+        saved, parameters = SavedTable.from_selection(self.target.selection), list[Any]()
+        selection = saved.select_stored_columns(self.target.table)
+        condition = self.render_filter(self.changes, parameters)
+        fields = selection.fields if with_values else ()
+        return saved, self.target.database.read_rows(selection, fields, condition, parameters)
 
     def build_statement_row(self, change: Change) -> tuple[Sequence[Field], Parameters]:
         """Return the fields and the parameters of the INSERT, UPDATE or DELETE statement for ``change``."""
@@ -160,7 +182,12 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
     unknown = referenced & generated - {field.name for field in selection.fields}
     parameters: list[Any] = []
     condition = batch.render_filter(batch.changes, parameters)
+    if lock_clause:
+        condition = " and ".join([condition, *target.index_locks])
     current = {row[0]: row for row in target.database.read_rows(selection, fields, condition, parameters, lock_clause)}
+    if batch.action is Action.DELETE:  # The digest does not cover a column of the condition that is not compared.
+        for key in target.database.find_unselected(selection, target.request.where, np.array(list(current), np.uint64)):
+            del current[key]
     rejections, changed_columns = {}, {}
     for change in batch.changes:
         if change.key not in current or current[change.key][1] != change.digest:
@@ -219,10 +246,17 @@ class Writer:
     Args:
         on_commit: Called with the batches immediately before they are committed, with ``is_confirmed`` False, and
             again with True once the database has confirmed the commit.
+        count_missing: Returns the number of the source's rows that a table still lacks.
+        undo_file: The file in which the previous rows are saved, if there is one.
     """
 
-    def __init__(self, on_commit: Callable[[Sequence[Batch], bool], None]) -> None:
-        self._on_commit = on_commit
+    def __init__(
+        self,
+        on_commit: Callable[[Sequence[Batch], bool], None],
+        count_missing: Callable[[Target], int],
+        undo_file: UndoFile | None,
+    ) -> None:
+        self._on_commit, self._count_missing, self._undo_file = on_commit, count_missing, undo_file
 
     def write(self, batches: Sequence[Batch], *, is_joint: bool = False) -> Rejections:
         """Write ``batches``, which belong to one database, in one transaction, and return the rejected rows."""
@@ -232,10 +266,9 @@ class Writer:
             for _ in range(_ATTEMPTS_MAX):
                 database.begin_write()
                 with ExitStack() as stack:
-                    attempt = _Attempt(batches, stack, is_joint=is_joint)
+                    attempt = _Attempt(batches, stack, is_joint, self._undo_file, self._find_unreplaced(batches))
                     if attempt.run():
                         self._commit(attempt.batches)
-                        attempt.note_moved_references()
                         return rejections | attempt.rejections
                 batches = _plan_next_attempt(batches, attempt.rejections, is_joint=is_joint)
                 rejections |= attempt.rejections
@@ -255,9 +288,27 @@ class Writer:
                 database.refresh()
         return rejections | {(batch.target, change.key): rejection for batch in batches for change in batch.changes}
 
+    def _find_unreplaced(self, batches: Sequence[Batch]) -> Rejections:
+        """Return the deletions from the tables whose missing rows are not all among ``batches``."""
+        insert_counts: Counter[Target] = Counter()
+        for batch in batches:
+            if batch.action is Action.INSERT:
+                insert_counts[batch.target] += len(batch.changes)
+        rejections: Rejections = {}
+        for batch in batches:
+            if batch.action is Action.DELETE and insert_counts[batch.target] < self._count_missing(batch.target):
+                rejections |= {(batch.target, change.key): UNREPLACED for change in batch.changes}
+        return rejections
+
     def _commit(self, batches: Sequence[Batch]) -> None:
         if not batches:
             return
+        if self._undo_file is not None:
+            for batch in batches:
+                if batch.action is not Action.DELETE:
+                    table, rows = batch.read_stored_rows(with_values=False)
+                    self._undo_file.save_written_rows(table, rows, are_new=batch.action is Action.INSERT)
+            self._undo_file.commit()
         self._on_commit(batches, False)
         try:
             batches[0].target.database.commit()
@@ -269,18 +320,22 @@ class Writer:
 
 
 def _plan_next_attempt(batches: Sequence[Batch], rejections: Rejections, *, is_joint: bool) -> list[Batch]:
-    """Return the batches without the rejected rows. An update that can be reinserted is removed from ``rejections``."""
-    next_batches = []
+    """Return the batches without the rejected rows. Rows that get another attempt are removed from ``rejections``."""
+    reinserted = set()
     for batch in batches:
-        kept, reinserted = [], []
         for change in batch.changes:
             rejection = rejections.get((batch.target, change.key))
-            if rejection is None:
-                kept.append(change)
-            elif is_joint and batch.action is Action.UPDATE and rejection.cause is Cause.UNIQUE:
-                del rejections[batch.target, change.key]
-                reinserted.append(change)
-        next_batches += [replace(batch, changes=kept), replace(batch, action=Action.REINSERT, changes=reinserted)]
+            if is_joint and batch.action is Action.UPDATE and rejection and rejection.cause is Cause.UNIQUE:
+                reinserted.add((batch.target, change.key))
+    if reinserted:  # The other rows may have failed only because these kept their old values.
+        for row in [row for row, item in rejections.items() if item.cause in (Cause.UNIQUE, Cause.REFERENCE)]:
+            del rejections[row]
+    next_batches = []
+    for batch in batches:
+        changes = [change for change in batch.changes if (batch.target, change.key) not in rejections]
+        kept = [change for change in changes if (batch.target, change.key) not in reinserted]
+        moved = [change for change in changes if (batch.target, change.key) in reinserted]
+        next_batches += [replace(batch, changes=kept), replace(batch, action=Action.REINSERT, changes=moved)]
     return [batch for batch in next_batches if batch.changes]
 
 
@@ -291,27 +346,26 @@ class _Attempt:
     batches: Sequence[Batch]
     stack: ExitStack
     is_joint: bool
-    rejections: Rejections = field(default_factory=dict)
+    undo_file: UndoFile | None
+    rejections: Rejections
     _references: list[tuple[Batch, ForeignKey, list[tuple[Change, Row]]]] = field(default_factory=list)
     """The references that the changes break, and that other changes of this transaction may restore."""
     _cascades: list[tuple[Batch, ForeignKey, Sequence[Change]]] = field(default_factory=list)
     """The deletions whose children the database would change, unless this transaction deletes those too."""
     _kept_rows: dict[tuple[Target, int], RowSpool] = field(default_factory=dict)
     """The spool with the uncompared values of each row that is reinserted."""
-    _moved: list[tuple[Target, ForeignKey, int]] = field(default_factory=list)
-    """The keys of the updated rows that lose a value which other rows reference."""
     _lock_conflicts: int = 0
 
     def run(self) -> bool:
         """Write and verify the batches, and return True if the transaction may be committed."""
+        self._drop_rejected_rows()
         for batch in self.batches:
             self._lock(batch)
-        self.batches = [
-            replace(batch, changes=changes) for batch in self.batches if (changes := self._list_accepted(batch))
-        ]
+        self._drop_rejected_rows()
         skipped_count = len(self.rejections)
         if not self._check_cascades():
             return False
+        self._save_previous_rows()
         self._apply(Action.DELETE, reversed(self.batches), (Action.DELETE, Action.REINSERT))
         self._apply(Action.UPDATE, iter(self.batches), (Action.UPDATE,))
         self._apply(Action.INSERT, iter(self.batches), (Action.INSERT, Action.REINSERT))
@@ -329,15 +383,10 @@ class _Attempt:
                 batch.target.database.execute(statement)
         return True
 
-    def note_moved_references(self) -> None:
-        """Warn about the referenced values that this transaction changed. Call this after the commit."""
-        for target, foreign_key, key in self._moved:
-            if (target, key) not in self.rejections:
-                child, columns = foreign_key.child.name, ", ".join(foreign_key.parent_columns)
-                target.notes[f"moved {child}"] = (
-                    f"values of {columns} that rows in {child} referenced were changed; unless {child} equals its"
-                    " source, those rows may now reference other rows"
-                )
+    def _drop_rejected_rows(self) -> None:
+        self.batches = [
+            replace(batch, changes=changes) for batch in self.batches if (changes := self._list_accepted(batch))
+        ]
 
     def _list_accepted(self, batch: Batch) -> list[Change]:
         return [change for change in batch.changes if (batch.target, change.key) not in self.rejections]
@@ -376,7 +425,6 @@ class _Attempt:
             affected = {c.key for c, _ in references if target.is_affected(foreign_key, changed_columns[c.key])}
             if self.is_joint and not (is_enforcing and foreign_key.cascades):
                 self._references.append((batch, foreign_key, references))
-                self._moved += [(target, foreign_key, key) for key in affected if batch.action is not Action.DELETE]
             else:
                 for change, _ in references:
                     rejection = reject_referenced(foreign_key) if change.key in affected else _CANNOT_REINSERT
@@ -400,6 +448,14 @@ class _Attempt:
                 if (child, identify(locator)) not in deleted:
                     self._reject(batch, change, reject_referenced(foreign_key))
         return len(self.rejections) == initial_count
+
+    def _save_previous_rows(self) -> None:
+        if self.undo_file is None:
+            return
+        self.undo_file.roll_back()  # It may have the rows of an attempt that has failed.
+        for batch in self.batches:
+            if batch.action is not Action.INSERT:
+                self.undo_file.save_previous_rows(*batch.read_stored_rows(with_values=True))
 
     # --- Writing ---
 
@@ -515,8 +571,7 @@ class _Attempt:
         target, database, changes = batch.target, batch.target.database, self._list_accepted(batch)
         if not changes:
             return
-        # A written row may no longer match the user's condition.
-        selection, fields = replace(target.selection, where=None), target.selection.fields
+        selection, fields = target.selection, target.selection.fields
         parameters: list[Any] = []
         condition = batch.render_filter(changes, parameters)
         if selection.use_native_hash and isinstance(database, Server):
@@ -536,6 +591,10 @@ class _Attempt:
         for change in changes:
             if rejection := _compare_stored_row(batch, batch.rows.load(change.key), stored_rows[change.key]):
                 self._reject(batch, change, rejection)
+        # Without a unique index, 'Ann' can be inserted beside 'ann'. No statement could then address just one of them.
+        if stored_rows[-1] and len(self._list_accepted(batch)) == len(changes):
+            for change in changes:
+                self._reject(batch, change, _EQUAL_KEY)
 
     def _verify_source(self, batch: Batch) -> None:
         """Reject the written rows for which replication has missed a change, or is about to deliver one."""
@@ -556,7 +615,7 @@ class _Attempt:
             parameters: list[Any] = []
             is_orphan = _render_is_orphan(target, foreign_key, f"{table.sql_name}.", lock_clause)
             condition = f"{batch.render_filter(changes, parameters)} and {is_orphan}"
-            selection = replace(target.selection, table=table, where=None)
+            selection = replace(target.selection, table=table)
             orphans = {key for key, _, _ in target.database.read_rows(selection, (), condition, parameters)}
             is_attributable = orphans <= {change.key for change in changes}
             for change in changes:
@@ -564,7 +623,7 @@ class _Attempt:
                     self._reject(batch, change, reject_orphan(foreign_key))
 
     def _verify_children(self, batch: Batch, foreign_key: ForeignKey, references: Sequence[tuple[Change, Row]]) -> None:
-        """Reject the changes whose former children are now orphans."""
+        """Reject the changes whose former children are now orphans, or the children of another row."""
         target, database = batch.target, batch.target.database
         child = target.describe(foreign_key.child)
         fields = get_stored_fields(child, foreign_key.columns)
@@ -576,11 +635,18 @@ class _Attempt:
             condition = target.render_in(
                 fields, [convert_row(encoders, row) for _, row in chunk], f"{_CHILD}.", parameters
             )
-            query = f"""select {columns} from {target.render_source(child)} {_CHILD}
-                where {condition} and {_render_is_orphan(target, foreign_key, f"{_CHILD}.", "")}"""
-            dangling = {identify(convert_row(parsers, raw)) for raw in database.stream(query, parameters)}
+            kept: set[tuple[int, str]] = set()
+            if foreign_key.covers_key(target.selection):  # Any row with this value is the same parent.
+                condition += f" and {_render_is_orphan(target, foreign_key, f'{_CHILD}.', '')}"
+            else:
+                current = find_references(
+                    batch, [*{change.key: change for change, _ in chunk}.values()], foreign_key, fields
+                )
+                kept = {(change.key, identify(row)) for change, row in current}
+            query = f"select {columns} from {target.render_source(child)} {_CHILD} where {condition}"
+            remaining = {identify(convert_row(parsers, raw)) for raw in database.stream(query, parameters)}
             for change, row in chunk:
-                if identify(row) in dangling:
+                if identify(row) in remaining and (change.key, identify(row)) not in kept:
                     self._reject(batch, change, reject_referenced(foreign_key))
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import re
-import runpy
 from pathlib import Path
 
 import pytest
@@ -45,7 +44,6 @@ def test_tables_guide_shows_real_output(open_page: OpenPage, capsys: pytest.Capt
     guide = open_page("tables.md")
     while guide.remaining:
         guide.run("", exact=True, status=None)
-    runpy.run_path("examples/two_tables.py")
     (program,), (output,) = find_code_blocks("tables.md"), find_code_blocks("tables.md", "text")
     exec(program, {})
     assert_output_matches(output, capsys.readouterr().out, exact=True)
@@ -67,6 +65,7 @@ def test_migration_guide_shows_real_output(open_page: OpenPage, mariadb: SqlServ
         if command.startswith("psql"):  # The script must find a sequence that is behind.
             run_sql(os.environ["B"], "select setval('orders_id_seq', 1)")
         output = guide.execute(command)[1].replace(f"?{mysql_socket}", "").replace(f"?{postgresql_socket}", "")
+        output = re.sub(r"undo '(.*)'", r"undo \1", output)  # Only the socket needs the quotes.
         assert_output_matches(documented, output, exact=True)
 
 

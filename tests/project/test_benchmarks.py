@@ -226,3 +226,8 @@ def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
     print_result({}, exchange.format_result(cases), as_json=False)
     assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)
+
+
+@pytest.mark.slow
+def test_many_tables_are_compared_in_both_servers() -> None:
+    assert set(run_benchmark("many_tables", "--tables=2", "--runs=1")["seconds"]) == {"postgresql", "mariadb"}

@@ -229,7 +229,8 @@ class PageRunner:
     def _run_program(self, program: str, arguments: list[str]) -> tuple[int, str]:
         # The last occurrence of an option wins, and only nodetool accepts options before its subcommand.
         position = 0 if program == "nodetool" else 1
-        arguments[position:position] = self.default_options.get(program, [])
+        if arguments[:1] != ["undo"]:  # It does not compare two databases.
+            arguments[position:position] = self.default_options.get(program, [])
         buffer = io.BytesIO()  # Some commands write bytes.
         output = io.TextIOWrapper(buffer, "utf-8", write_through=True)
         with redirect_stdout(output), redirect_stderr(output):

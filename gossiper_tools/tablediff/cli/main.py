@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Sequence
+from contextlib import closing
 from typing import Any, Final
 
 import click
 
-from gossiper_tools.tablediff.api import compare_table
-from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
+from gossiper_tools.tablediff.api import fetch_row_differences, summarize_check
+from gossiper_tools.tablediff.checks import Progress, plan_checks, run_checks
 from gossiper_tools.tablediff.cli.options import (
     StrictCommand,
     check_table_options,
     selection_options,
     table_options,
     throttle_option,
+    timeout_option,
 )
 from gossiper_tools.tablediff.cli.output import (
     WRITER_FACTORIES,
-    choose_exit_status,
+    report_outcomes,
     report_table_error,
     show_progress,
     write_text,
 )
 from gossiper_tools.tablediff.cli.process import run
-from gossiper_tools.tablediff.cli.repair import repair_tables
+from gossiper_tools.tablediff.cli.repair import repair_tables, undo_repair
 from gossiper_tools.tablediff.cli.watch import watch_tables
-from gossiper_tools.tablediff.connections import open_databases
-from gossiper_tools.tablediff.errors import ConnectionLostError, TablesError
+from gossiper_tools.tablediff.connections import ConnectionPool
+from gossiper_tools.tablediff.errors import ConnectionLostError, Outcome, TablesError
 from peerkit.cli import CommandGroup, format_examples
 
 #: The number of differing rows per table that the text output shows by default.
@@ -48,6 +49,7 @@ Exit status:
   2    invalid usage
   3    rows differ
   4    some tables could not be compared, and rows may differ in the others
+  5    undecided: some rows kept changing, or --where selects no row
 
 \b
 Examples:
@@ -55,6 +57,7 @@ Examples:
   tablediff compare $A $B --table orders
   tablediff compare $A $B --table orders --where "updated_at > '2026-01-01'"
   tablediff compare $A $B                                 # all tables
+  tablediff compare $A $B --schema shop --schema billing --jobs 4
   tablediff compare $A sqlite:///cache.db --table orders --columns name
   tablediff compare $A $B --table Client=customers --map-column Tel=phone
   tablediff compare $A $B --table sales_view --key day,shop
@@ -79,6 +82,7 @@ def tablediff() -> None:
 @table_options
 @selection_options
 @throttle_option
+@timeout_option("1h")
 @click.option(
     "--rows",
     "rows_max",
@@ -93,52 +97,44 @@ def compare_tables(
     url_a: str,
     url_b: str,
     *,
-    tables: Sequence[NameSpec] | None,
-    schema: NameSpec | None,
-    exclude_tables: Sequence[str],
-    table_map: Mapping[str, str],
-    where: str | None,
     allow: Sequence[str],
     lag_seconds: float,
-    throttle: float,
+    jobs: int,
+    timeout_seconds: float,
     rows_max: int | None,
     output: str,
-    **column_options: Any,
+    **options: Any,
 ) -> int:
     """Find the rows that differ between two databases, A and B, without modifying either.
 
     Only read privileges are required, and a hot standby works too. Each table is scanned once, and the segments that
     differ are read a second time. About 70 bytes are transferred per differing row.
     """  # noqa: DOC201, DOC501 - This docstring is the --help text.
-    check_table_options(tables, schema, table_map)
+    check_table_options(options["tables"], options["schemas"], options["table_map"])
     if rows_max is None and output == "text":
         rows_max = DEFAULT_ROWS_SHOWN
     write = write_text if output == "text" else WRITER_FACTORIES[output]()
-    failure_count, has_differences = 0, False
-    with open_databases((url_a, url_b), allow=allow) as connections:
-        options = create_column_options(**column_options)
-        requests = plan_tables(
-            connections, options, tables, schema=schema, exclude_tables=exclude_tables, table_map=table_map
-        )
-        for request in requests:
+    progress, outcomes = Progress(), []
+    with ConnectionPool((url_a, url_b), allow=allow, jobs=jobs, timeout_seconds=timeout_seconds) as pool:
+        checks = plan_checks(pool, **options)
+        finished_checks = run_checks(pool, checks, lag_seconds, progress)
+        for _ in checks:
+            with show_progress(progress):
+                check = next(finished_checks)
             try:
-                with show_progress(partial("comparing {}".format, request.label)):
-                    result, rows = compare_table(
-                        connections, request, where=where, rows_max=rows_max, lag_seconds=lag_seconds, throttle=throttle
-                    )
-                write(result, rows)
-                has_differences = has_differences or not result.equal
+                with closing(fetch_row_differences(pool, check, rows_max)) as rows:
+                    write(summarize_check(check), rows)
+                outcomes.append(check.outcome)
             except ConnectionLostError:
                 raise
             except TablesError as error:
-                report_table_error(request.label, str(error), output)
-                failure_count += 1
-            if request is not requests[-1]:
-                connections.refresh()  # Release the locks on this table.
-    return choose_exit_status(len(requests), failure_count, has_differences=has_differences)
+                report_table_error(check.request.label, str(error), output)
+                outcomes.append(Outcome.SKIPPED)
+    return report_outcomes(outcomes)
 
 
 tablediff.add_command(repair_tables)
+tablediff.add_command(undo_repair)
 tablediff.add_command(watch_tables)
 
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
 from gossiper_tools.tablediff.api import DEFAULT_LAG_SECONDS, LAG_SECONDS_MAX, THROTTLE_MIN
 from gossiper_tools.tablediff.catalog import NameSpec
+from gossiper_tools.tablediff.connections import JOBS_MAX
 from gossiper_tools.tablediff.errors import Risk
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 class StrictCommand(click.Command):
@@ -37,6 +40,18 @@ def parse_name(text: str) -> NameSpec:
     if len(parts) > 2 or not all(parts):
         raise click.BadParameter(f"expected NAME or NAME_IN_A=NAME_IN_B, got {text!r}")
     return text if len(parts) == 1 else (parts[0], parts[1])
+
+
+def parse_period(text: str) -> float:
+    """Return the number of seconds in a period such as ``30s``, ``5m``, ``1h`` or ``1d``.
+
+    Raises:
+        click.BadParameter: ``text`` is not a valid period.
+    """
+    number, unit = text[:-1], text[-1:]
+    if unit not in _SECONDS_PER_UNIT or not number.isdecimal() or not int(number):
+        raise click.BadParameter(f"invalid period {text!r}: expected a value such as 30s, 5m, 1h or 1d")
+    return float(int(number) * _SECONDS_PER_UNIT[unit])
 
 
 def _split_unquoted(text: str, separator: str) -> list[str]:
@@ -78,8 +93,9 @@ def _reject_blank(_context: click.Context, _parameter: click.Parameter, text: st
     return text
 
 
-def _reject_nan(_context: click.Context, _parameter: click.Parameter, value: float) -> float:
-    if math.isnan(value):
+def reject_nan(_context: click.Context, _parameter: click.Parameter, value: float | None) -> float | None:
+    """Return the value of an option, unless it is NaN, which passes every range check."""
+    if value is not None and math.isnan(value):
         raise click.BadParameter("expected a number")
     return value
 
@@ -91,7 +107,7 @@ def _add_options(command: F, *options: Callable[[F], F]) -> F:
 
 
 def table_options(command: F) -> F:
-    """Add the parameters ``tables``, ``schema``, ``exclude_tables`` and ``table_map`` to a command."""
+    """Add the parameters ``tables``, ``schemas``, ``exclude_tables``, ``table_map`` and ``jobs`` to a command."""
     return _add_options(
         command,
         click.option(
@@ -105,9 +121,12 @@ def table_options(command: F) -> F:
         ),
         click.option(
             "--schema",
+            "schemas",
+            multiple=True,
+            callback=lambda _context, _parameter, schemas: schemas or None,
             type=parse_name,
             metavar="NAME[=NAME]",
-            help="Use all tables of this schema instead of the default one.",
+            help="Use all tables of this schema instead of the default one. Can be repeated.",
         ),
         click.option(
             "--exclude-table", "exclude_tables", multiple=True, metavar="NAME", help="Skip this table. Can be repeated."
@@ -120,18 +139,21 @@ def table_options(command: F) -> F:
             metavar="NAME=NAME",
             help="Match a table of A with a table of B, and still use all other tables. Can be repeated.",
         ),
+        click.option(
+            "--jobs", type=click.IntRange(1, JOBS_MAX), default=1, metavar="N", help="Compare N tables concurrently."
+        ),
     )
 
 
 def check_table_options(
-    tables: Sequence[NameSpec] | None, schema: NameSpec | None, table_map: Mapping[str, str]
+    tables: Sequence[NameSpec] | None, schemas: Sequence[NameSpec] | None, table_map: Mapping[str, str]
 ) -> None:
     """Raise ``click.UsageError`` if ``--table`` was combined with ``--schema`` or ``--map-table``."""
     if tables and table_map:
         raise click.UsageError("--map-table cannot be combined with --table; use --table NAME_IN_A=NAME_IN_B instead")
-    if tables and schema:
-        schemas, names = ((spec, spec) if isinstance(spec, str) else spec for spec in (schema, tables[0]))
-        qualified = (name if "." in name else f"{prefix}.{name}" for prefix, name in zip(schemas, names, strict=True))
+    if tables and schemas:
+        prefixes, names = ((spec, spec) if isinstance(spec, str) else spec for spec in (schemas[0], tables[0]))
+        qualified = (name if "." in name else f"{prefix}.{name}" for prefix, name in zip(prefixes, names, strict=True))
         raise click.UsageError(
             "--schema cannot be combined with --table; qualify each table instead, as in"
             f" --table {'='.join(dict.fromkeys(qualified))}"
@@ -161,18 +183,12 @@ def selection_options(command: F) -> F:
         click.option(
             "--where", metavar="SQL", callback=_reject_blank, help="Include only the rows that match this condition."
         ),
-        click.option(
-            "--allow",
-            multiple=True,
-            type=click.Choice([risk.value for risk in Risk]),
-            metavar="RISK",
-            help=f"Accept a risk named in an error: {', '.join(Risk)}. Can be repeated.",
-        ),
+        allow_option,
         click.option(
             "--lag",
             "lag_seconds",
             type=click.FloatRange(0, LAG_SECONDS_MAX),
-            callback=_reject_nan,
+            callback=reject_nan,
             metavar="SECONDS",
             default=DEFAULT_LAG_SECONDS,
             show_default=True,
@@ -181,10 +197,30 @@ def selection_options(command: F) -> F:
     )
 
 
+def timeout_option(default: str) -> Callable[[F], F]:
+    """Return the option for ``timeout_seconds``, whose ``default`` is a period."""
+    return click.option(
+        "--timeout",
+        "timeout_seconds",
+        type=parse_period,
+        metavar="PERIOD",
+        default=default,
+        show_default=True,
+        help="Skip a table whose scan or recheck takes longer.",
+    )
+
+
+allow_option = click.option(
+    "--allow",
+    multiple=True,
+    type=click.Choice([risk.value for risk in Risk]),
+    metavar="RISK",
+    help=f"Accept a risk named in an error: {', '.join(Risk)}. Can be repeated.",
+)
 throttle_option = click.option(
     "--throttle",
     type=click.FloatRange(THROTTLE_MIN, 1.0),
-    callback=_reject_nan,
+    callback=reject_nan,
     metavar="FRACTION",
     default=1.0,
     help="Scan for only this fraction of the time, such as 0.2. Requires an integer key.",

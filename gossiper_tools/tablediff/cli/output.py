@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final
@@ -15,7 +14,9 @@ from typing import Any, Final
 import click
 
 from gossiper_tools.tablediff.api import Comparison, RowDifference
+from gossiper_tools.tablediff.checks import Progress
 from gossiper_tools.tablediff.cli.process import redact_arguments
+from gossiper_tools.tablediff.errors import Outcome
 from gossiper_tools.tablediff.values import escape_controls
 from peerkit.cli import EXIT_FAILURE, format_json_line
 
@@ -23,28 +24,41 @@ from peerkit.cli import EXIT_FAILURE, format_json_line
 EXIT_DIFFERENT: Final = 3
 #: The exit status when some, but not all, of the tables could not be compared or repaired.
 EXIT_PARTIAL: Final = 4
+#: The exit status when no row is known to differ, but a table is undecided.
+EXIT_UNDECIDED: Final = 5
 #: The maximum width of a key or column name in the text output. JSON and CSV output is never truncated.
 _NAME_LENGTH_MAX: Final = 30
 #: The minimum width of a value in the text output, however narrow the terminal is.
 _VALUE_LENGTH_MIN: Final = 12
 #: The number of characters shown before the first mismatch when two long values are truncated.
 _COMMON_PREFIX_LENGTH: Final = 8
+_BAR_WIDTH: Final = 40
 
 ResultWriter = Callable[[Comparison, Iterable[RowDifference]], None]
 
 
-def choose_exit_status(table_count: int, failure_count: int, *, has_differences: bool) -> int:
-    """Return the exit status of a command that processed ``table_count`` tables."""
-    if failure_count:
-        return EXIT_FAILURE if failure_count == table_count else EXIT_PARTIAL
-    return EXIT_DIFFERENT if has_differences else 0
+def choose_exit_status(outcomes: Sequence[str]) -> int:
+    """Return the exit status of a command whose tables have these outcomes."""
+    if Outcome.SKIPPED in outcomes:
+        return EXIT_FAILURE if set(outcomes) == {Outcome.SKIPPED} else EXIT_PARTIAL
+    if Outcome.DIFFERENT in outcomes:
+        return EXIT_DIFFERENT
+    return EXIT_UNDECIDED if Outcome.UNDECIDED in outcomes else 0
+
+
+def report_outcomes(outcomes: Sequence[str]) -> int:
+    """Print the closing summary of several tables on standard error, and return the exit status."""
+    if len(outcomes) > 1:
+        counts = ", ".join(f"{outcomes.count(outcome):,} {outcome}" for outcome in Outcome)
+        click.echo(f"{len(outcomes):,} tables: {counts}", err=True)
+    return choose_exit_status(outcomes)
 
 
 def report_table_error(table: str, error: str, output: str) -> None:
     """Report on standard error, and also in the JSON output, that a table could not be processed."""
     table, error = redact_arguments(table), redact_arguments(error)  # A misplaced URL is taken for a table name.
     if output == "json":
-        click.echo(format_json_line({"table": table, "equal": False, "error": error}))
+        click.echo(format_json_line({"table": table, "equal": False, "outcome": Outcome.SKIPPED, "error": error}))
     click.echo(escape_controls(f"tablediff: {table}: {error}"), err=True)
 
 
@@ -59,6 +73,8 @@ def format_summary(result: Comparison) -> str:
         (result.unsettled, "still changing"),
     )
     differences = ", ".join(f"{count:,} {label}" for count, label in counts if count)
+    if result.outcome == Outcome.UNDECIDED:
+        differences = f"undecided, {differences}" if differences else "undecided"
     return f"{result.table}: {_format_row_count(result.first_count)} in A, {result.second_count:,} in B; {differences}"
 
 
@@ -69,6 +85,8 @@ def _format_row_count(count: int) -> str:
 def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
     """Print the summary line, followed by a table that shows the differing values side by side."""
     click.echo(escape_controls(format_summary(result)))
+    for note in result.notes:
+        click.echo(escape_controls(f"  note: {note}"))
     result = replace(result, rows=tuple(rows))
     if result.rows:
         click.echo()
@@ -143,21 +161,24 @@ def _format_value(value: str | None) -> str:
 
 
 @contextmanager
-def show_progress(describe: Callable[[], str]) -> Iterator[None]:
-    """Show an indeterminate progress bar with the current result of ``describe``, if standard error is a terminal."""
+def show_progress(progress: Progress) -> Iterator[None]:
+    """Show a progress bar during the block, which must print nothing, if standard error is a terminal."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield
         return
     from rich.console import Console  # noqa: PLC0415 - rich is slow to import and only needed here.
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn  # noqa: PLC0415
+    from rich.live import Live  # noqa: PLC0415
+    from rich.progress_bar import ProgressBar  # noqa: PLC0415
+    from rich.table import Table  # noqa: PLC0415
 
-    class Description:
-        def __format__(self, _: str) -> str:
-            return escape_controls(describe())
+    def render() -> Table:
+        line = Table.grid(padding=(0, 1))
+        count = f"{progress.completed:,}/{progress.total:,}" if progress.total else ""
+        line.add_row(progress.step, ProgressBar(progress.total or None, progress.completed, _BAR_WIDTH), count)
+        return line
 
-    columns = (TextColumn("{task.fields[step]}", markup=False), BarColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        progress.add_task("", total=None, step=Description())
+    with Live(console=Console(stderr=True), get_renderable=render, transient=True, redirect_stdout=False) as live:
+        live.refresh()
         yield
 
 
@@ -166,12 +187,14 @@ def summarize_as_dict(result: Comparison) -> dict[str, Any]:
     return {
         "table": result.table,
         "equal": result.equal,
+        "outcome": result.outcome,
         "rows_a": result.first_count,
         "rows_b": result.second_count,
         "changed": result.changed,
         "only_a": result.only_first,
         "only_b": result.only_second,
         "unsettled": result.unsettled,
+        "notes": result.notes,
     }
 
 
@@ -197,20 +220,31 @@ def make_csv_writer() -> ResultWriter:
         The writer. For a row that exists in only one table, it prints a line for every column. Control characters are
         escaped on a terminal, and are exact in a file or a pipe.
     """
-    writer, is_terminal = csv.writer(sys.stdout), sys.stdout.isatty()
-    writer.writerow(("table", "key", "difference", "column", "a", "b"))
+    _write_csv_line(("table", "key", "difference", "column", "a", "b"))
 
     def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
+        for note in result.notes:
+            click.echo(escape_controls(f"{result.table}: note: {note}"), err=True)
         for row in rows:
             values = row.key or tuple((row.first or row.second or {}).values())
             key = values[0] if len(values) == 1 else json.dumps(values, ensure_ascii=False)
             first, second = row.first or {}, row.second or {}
             difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
             for column in row.columns or (first or second):
-                cells = (result.table, key, difference_type, column, first.get(column), second.get(column))
-                writer.writerow([cell and escape_controls(cell) for cell in cells] if is_terminal else cells)
+                _write_csv_line((result.table, key, difference_type, column, first.get(column), second.get(column)))
 
     return write
+
+
+def _write_csv_line(cells: Sequence[str | None]) -> None:
+    """Print NULL as nothing and the empty string in quotes, as PostgreSQL does. Python 3.11's ``csv`` cannot."""
+    is_terminal, texts = sys.stdout.isatty(), []
+    for cell in cells:
+        text = escape_controls(cell or "") if is_terminal else cell or ""
+        if cell == "" or any(char in text for char in '",\r\n'):
+            text = '"' + text.replace('"', '""') + '"'
+        texts.append(text)
+    sys.stdout.write(",".join(texts) + "\r\n")
 
 
 WRITER_FACTORIES: Final[dict[str, Callable[[], ResultWriter]]] = {"json": make_json_writer, "csv": make_csv_writer}

@@ -29,7 +29,7 @@ _REDACT_KEY: Final = "tablediff.redact"
 
 
 class Terminated(KeyboardInterrupt):
-    """The process received SIGTERM or SIGHUP. Code that cleans up after Ctrl-C handles this in the same way."""
+    """The process received a signal to stop. Code that cleans up after Ctrl-C handles this in the same way."""
 
 
 def run(command: click.Command, args: Sequence[str] | None) -> int:
@@ -55,8 +55,9 @@ def redact_arguments(message: str) -> str:
 
 
 def get_termination_signals() -> list[signal.Signals]:
-    """Return those of SIGTERM and SIGHUP that the process does not ignore, as it does SIGHUP under ``nohup``."""
-    return [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+    """Return those of SIGINT, SIGTERM and SIGHUP that the process does not ignore, as it does SIGHUP under ``nohup``."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -15,26 +15,34 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from gossiper_tools.tablediff.api import Comparison, compare_table
-from gossiper_tools.tablediff.catalog import NameSpec, create_column_options, plan_tables
-from gossiper_tools.tablediff.cli.options import StrictCommand, parse_name, selection_options, throttle_option
-from gossiper_tools.tablediff.cli.output import EXIT_DIFFERENT, EXIT_PARTIAL, format_summary, summarize_as_dict
+from gossiper_tools.tablediff.api import Comparison, summarize_check
+from gossiper_tools.tablediff.checks import Progress, plan_checks, run_checks
+from gossiper_tools.tablediff.cli.options import (
+    StrictCommand,
+    check_table_options,
+    parse_period,
+    selection_options,
+    table_options,
+    throttle_option,
+    timeout_option,
+)
+from gossiper_tools.tablediff.cli.output import EXIT_UNDECIDED, choose_exit_status, format_summary, summarize_as_dict
 from gossiper_tools.tablediff.cli.process import get_termination_signals, redact_arguments
 from gossiper_tools.tablediff.cli.webhook import Webhook
-from gossiper_tools.tablediff.connections import CANCEL_INTERVAL_SECONDS, DatabasePair, open_databases
-from gossiper_tools.tablediff.errors import TablesError
+from gossiper_tools.tablediff.connections import ConnectionPool
+from gossiper_tools.tablediff.errors import Outcome, TablesError
 from gossiper_tools.tablediff.urls import validate_url
 from gossiper_tools.tablediff.values import escape_controls
-from peerkit.cli import EXIT_FAILURE, output_option, print_result
+from peerkit.cli import output_option, print_result
 from peerkit.host_names import check_host_patterns
 from peerkit.logs import format_rfc3339
 from peerkit.metrics import Metrics, Sample
-from peerkit.tasks import shield_quietly
 
 if TYPE_CHECKING:
     from peerkit.http import WebListener
 
-_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+#: The name under which a failure is reported that ends a round, such as an unreachable database.
+_ALL_TABLES: Final = "all tables"
 _TIMESTAMP_METRIC: Final = "tablediff_compared_timestamp_seconds"
 
 _EPILOG: Final = """\b
@@ -45,7 +53,8 @@ Exit status:
   3    rows differ
   4    some tables could not be compared, and rows may differ in the others
   With --webhook or --metrics, it keeps running when rows differ, a table
-  cannot be compared, or the output cannot be written.
+  cannot be compared, or the output cannot be written. An undecided table
+  never ends it, and is not sent to the webhook.
 
 \b
 The webhook receives a JSON POST for each table that differs or cannot be
@@ -57,25 +66,14 @@ authentication. Redirects are not followed.
 Prometheus metrics, served at http://HOST:PORT/metrics:
   tablediff_comparison_failed{table}   1 if the last attempt failed
   tablediff_rows_differing{table}      absent if it failed
+  tablediff_undecided{table}           1 if rows kept changing or none is selected
   tablediff_compared_timestamp_seconds{table}   of the last success
 
 \b
 Examples:
-  tablediff watch $A $B --table orders --every 5m
+  tablediff watch $A $B --every 5m
   tablediff watch $A $B --table orders --webhook https://hooks.slack.com/...
 """
-
-
-def parse_period(text: str) -> float:
-    """Return the number of seconds in a period such as ``30s``, ``5m``, ``1h`` or ``1d``.
-
-    Raises:
-        click.BadParameter: ``text`` is not a valid period.
-    """
-    number, unit = text[:-1], text[-1:]
-    if unit not in _SECONDS_PER_UNIT or not number.isdecimal() or not int(number):
-        raise click.BadParameter(f"invalid period {text!r}: expected a value such as 30s, 5m, 1h or 1d")
-    return float(int(number) * _SECONDS_PER_UNIT[unit])
 
 
 def parse_host_pattern(text: str) -> str:
@@ -97,15 +95,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 @click.command("watch", cls=StrictCommand, epilog=_EPILOG)
-@click.option(
-    "--table",
-    "tables",
-    multiple=True,
-    required=True,
-    type=parse_name,
-    metavar="NAME[=NAME]",
-    help="Table to watch, with its name in B if that differs. Can be repeated.",
-)
+@table_options
 @click.option(
     "--every",
     "period_seconds",
@@ -117,6 +107,7 @@ def parse_address(text: str) -> tuple[str, int]:
 )
 @selection_options
 @throttle_option
+@timeout_option("10m")
 @click.option("--webhook", type=Webhook, metavar="URL", help="Notify this URL when rows differ, and keep running.")
 @click.option("--metrics", type=parse_address, metavar="HOST:PORT", help="Serve Prometheus metrics, and keep running.")
 @click.option(
@@ -132,7 +123,9 @@ def watch_tables(
     url_a: str,
     url_b: str,
     *,
-    tables: Sequence[NameSpec],
+    allow: Sequence[str],
+    jobs: int,
+    timeout_seconds: float,
     period_seconds: float,
     webhook: Webhook | None,
     metrics: tuple[str, int] | None,
@@ -140,44 +133,52 @@ def watch_tables(
     output: str,
     **options: Any,
 ) -> int:
-    """Compare tables periodically and report any differences."""
+    """Compare tables periodically and report any differences. Without --table, each round lists the tables again."""
     for url in (url_a, url_b):
         validate_url(url)  # Retrying cannot help with an invalid URL.
-    tables = list(dict.fromkeys(tables))
+    check_table_options(options["tables"], options["schemas"], options["table_map"])
     keeps_running = webhook is not None or metrics is not None
     samples: dict[str, Sequence[Sample]] = {}
     if metrics is not None:
         _serve_metrics(*metrics, metrics_hosts, samples)
 
-    async def check_table(index: int) -> int:
-        spec = tables[index]
-        table = redact_arguments(spec if isinstance(spec, str) else spec[0])  # It may be a misplaced URL.
-        try:
-            result = await _compare_one_table((url_a, url_b), tables, index, **options)
-        except TablesError as error:
-            reason = redact_arguments(str(error))
-            status, line, content = EXIT_FAILURE, f"{table}: {reason}", {"table": table, "error": reason}
+    def report(table: str, result: Comparison | TablesError) -> str:
+        content: dict[str, Any]
+        if isinstance(result, TablesError):
+            reason = redact_arguments(str(result))
+            line, content = f"{table}: {reason}", {"table": table, "outcome": Outcome.SKIPPED, "error": reason}
             samples[table] = _build_failure_samples(table, samples.get(table, ()))
         else:
-            status, line, content = (
-                0 if result.equal else EXIT_DIFFERENT,
-                format_summary(result),
-                summarize_as_dict(result),
-            )
+            line, content = "; ".join((format_summary(result), *result.notes)), summarize_as_dict(result)
             samples[table] = _build_samples(table, result)
-        if status and webhook is not None:
+        if webhook is not None and content["outcome"] in (Outcome.DIFFERENT, Outcome.SKIPPED):
             webhook.notify(table, {"text": line, **content})
         _print_report(output, content, line, keeps_running=keeps_running)
-        return status
+        return str(content["outcome"])
+
+    async def run_round() -> int:
+        outcomes, unreported = [], set(samples)
+        with ConnectionPool((url_a, url_b), allow=allow, jobs=jobs, timeout_seconds=timeout_seconds) as pool:
+            results = _compare_tables(pool, **options)
+            while entry := await asyncio.to_thread(next, results, None):
+                table = redact_arguments(entry[0])  # It may be a misplaced URL.
+                outcomes.append(report(table, entry[1]))
+                unreported.discard(table)
+        for name in unreported:  # An old count of 0 must not outlive an outage or its table.
+            if table == _ALL_TABLES:
+                samples[name] = _build_failure_samples(name, samples[name])
+            else:
+                del samples[name]
+        return choose_exit_status(outcomes)
 
     async def watch() -> int:
         delivery = None if webhook is None else asyncio.create_task(webhook.deliver(_warn))
         try:
             while True:
                 started_at = time.monotonic()
-                statuses = {await check_table(index) for index in range(len(tables))}
-                if any(statuses) and not keeps_running:
-                    return EXIT_PARTIAL if EXIT_FAILURE in statuses and len(statuses) > 1 else max(statuses)
+                status = await run_round()
+                if status not in (0, EXIT_UNDECIDED) and not keeps_running:
+                    return status
                 await asyncio.sleep(started_at + period_seconds - time.monotonic())
         finally:
             if delivery is not None:
@@ -186,48 +187,15 @@ def watch_tables(
     return asyncio.run(_run_until_signal(watch()))
 
 
-async def _compare_one_table(
-    urls: tuple[str, str],
-    tables: Sequence[NameSpec],
-    index: int,
-    *,
-    where: str | None,
-    allow: Sequence[str],
-    lag_seconds: float,
-    throttle: float,
-    **column_options: Any,
-) -> Comparison:
-    """Compare one of ``tables`` over new connections. The others determine which column options apply to it.
-
-    Returns:
-        The counts of the comparison, without its rows.
-
-    Raises:
-        asyncio.CancelledError: The task was cancelled. The running queries have been aborted.
-    """
-    open_pairs: list[DatabasePair] = []
-
-    def compare() -> Comparison:
-        with open_databases(urls, allow=allow) as connections:
-            open_pairs.append(connections)
-            try:
-                request = plan_tables(connections, create_column_options(**column_options), tables)[index]
-                result, _ = compare_table(
-                    connections, request, where=where, rows_max=0, lag_seconds=lag_seconds, throttle=throttle
-                )
-                return result
-            finally:
-                open_pairs.clear()
-
-    task = asyncio.ensure_future(asyncio.to_thread(compare))
+def _compare_tables(
+    pool: ConnectionPool, *, lag_seconds: float, **options: Any
+) -> Iterator[tuple[str, Comparison | TablesError]]:
+    """Yield the name and the result of each table. A failure that concerns all tables ends the round."""
     try:
-        return await shield_quietly(task)
-    except asyncio.CancelledError:
-        while not task.done():
-            for connections in tuple(open_pairs):
-                await asyncio.to_thread(connections.cancel)
-            await asyncio.wait([task], timeout=CANCEL_INTERVAL_SECONDS)
-        raise
+        for check in run_checks(pool, plan_checks(pool, **options), lag_seconds, Progress()):
+            yield check.request.label, check.error or summarize_check(check)
+    except TablesError as error:
+        yield _ALL_TABLES, error
 
 
 async def _run_until_signal(coroutine: Coroutine[Any, Any, int]) -> int:
@@ -275,10 +243,11 @@ def _warn(message: str) -> None:
 
 def _build_samples(table: str, result: Comparison) -> list[Sample]:
     labels = (("table", table),)
-    differing_count = result.changed + result.only_first + result.only_second + result.unsettled
+    differing_count = result.changed + result.only_first + result.only_second
     return [
         Sample("tablediff_comparison_failed", 0, labels),
         Sample("tablediff_rows_differing", differing_count, labels),
+        Sample("tablediff_undecided", int(result.outcome == Outcome.UNDECIDED), labels),
         Sample(_TIMESTAMP_METRIC, time.time(), labels),
     ]
 

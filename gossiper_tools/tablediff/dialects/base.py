@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final, Self
 from weakref import WeakSet
@@ -26,9 +28,13 @@ from gossiper_tools.tablediff.values import Converter
 INLINE_BYTES_MAX: Final = 1_000
 #: The time limit for establishing a connection.
 CONNECT_TIMEOUT_SECONDS: Final = 10
+#: How long a query waits for a table that another session has locked. The other tables must get their turn.
+LOCK_TIMEOUT_SECONDS: Final = 10
+#: The size of the key values in one query, which stays well below MySQL's ``max_allowed_packet``.
+_INDEX_FILTER_LENGTH_MAX: Final = 2**19
 #: The number of integer keys in one query (about 100 kB of SQL). Each key is an index lookup.
 _INTEGER_KEYS_PER_QUERY: Final = 10_000
-#: The number of hashed keys in one query (a few MB of SQL). It is high because each such query scans the whole table.
+#: The number of hashed keys in one query (a few MB of SQL). It is high because such a query may scan the whole table.
 _HASHED_KEYS_PER_QUERY: Final = 300_000
 
 
@@ -54,6 +60,8 @@ class Database(ABC):
     allowed_risks: frozenset[Risk] = frozenset()
     identifier_quote = '"'
     """The character that quotes table and column names."""
+    row_list_template = "select * from (values {}) v"
+    """The SQL template for a list of tuples after ``IN``."""
     native_hash_id: str = ""
     """An identifier of the native hash. Databases with the same non-empty ID format and hash all values identically."""
 
@@ -83,6 +91,20 @@ class Database(ABC):
     def cancel(self) -> None:
         """Abort the running query from another thread. The server stops the query, and its caller gets an error."""
 
+    def disconnect(self) -> None:  # noqa: B027 - A file has no socket.
+        """Shut down the sockets from another thread, which ends a query on a server that no longer replies."""
+
+    def use_user_settings(self) -> AbstractContextManager[None]:
+        """Return a context in which SQL means what it means in the user's own session. Do not write in it.
+
+        The digests of the values of the kind ``NATIVE`` may differ from those outside the context.
+        """
+        return nullcontext()
+
+    @abstractmethod
+    def fetch_address(self) -> str:
+        """Return a name for this database that does not depend on the user, and that survives a restart."""
+
     def is_blocking_others(self, table: Table) -> bool:
         """Return True if another session is waiting to alter ``table``. This is called while a query is running."""
         del table
@@ -111,7 +133,7 @@ class Database(ABC):
 
     @abstractmethod
     def search_tables(self, schema: str | None, name: str) -> list[TableName]:
-        """Return the tables and views that are called ``name`` regardless of case, in the order of their precedence."""
+        """Return the tables and views that are called ``name`` apart from case and underscores, by precedence."""
 
     @abstractmethod
     def describe(self, name: TableName) -> Table:
@@ -147,7 +169,7 @@ class Database(ABC):
 
     @abstractmethod
     def fetch_segment_digests(self) -> bytes:
-        """Return the segment digests of the last :meth:`scan`, each cut to its low ``SEGMENT_DIGEST_BYTES`` bytes."""
+        """Return the low bytes of each segment digest of the last :meth:`scan`. Trailing zeros may be omitted."""
 
     @abstractmethod
     def build_iblt(
@@ -162,6 +184,19 @@ class Database(ABC):
     @abstractmethod
     def fetch_elements_by_key(self, selection: Selection, keys: U64) -> Elements:
         """Return the digest and key of each selected row whose key is in ``keys``."""
+
+    @abstractmethod
+    def read_keys(self, selection: Selection, layout: SegmentLayout, segments: Sequence[int]) -> Iterator[RawRow]:
+        """Yield the key, the digest and the key fields of each selected row in ``segments``."""
+
+    def find_unselected(self, selection: Selection, where: str | None, keys: U64) -> list[int]:
+        """Return those of ``keys`` whose rows do not match the user's condition ``where``."""
+        if where is None or not len(keys):
+            return []
+        with self.use_user_settings():
+            selected = self.fetch_elements_by_key(replace(selection, where=where), np.sort(keys))
+        unselected: list[int] = np.setdiff1d(keys, selected.keys).tolist()
+        return unselected
 
     def fetch_totals(self, selection: Selection, keys: U64) -> tuple[int, int]:
         """Return the number of selected rows whose key is in ``keys``, and the XOR of their digests."""
@@ -294,3 +329,30 @@ class Database(ABC):
     def render_integer_key_filter(self, selection: Selection, keys: U64) -> str:
         """Return a condition that matches the rows whose integer key is in ``keys``."""
         return self.render_integer_filter(self.quote(selection.key[0].name), keys.view(np.int64).tolist())
+
+    @abstractmethod
+    def render_key_literal(self, field: Field, value: object) -> str | None:
+        """Return SQL that equals a stored ``value``, or None if a comparison with it could fail or miss the row."""
+
+    def render_index_filter(self, selection: Selection, keys: U64) -> str | None:
+        """Return an indexable condition that matches at least the rows with these hashed ``keys``, if there is one."""
+        # In the user's time zone, a literal would mean another instant.
+        if selection.where or not selection.key_values.keys() >= set(keys.tolist()):
+            return None
+        columns: dict[str, list[str]] = {}
+        for index, field in enumerate(selection.key):
+            values = [selection.key_values[key][index] for key in keys.tolist()]
+            literals = [literal for value in values if (literal := self.render_key_literal(field, value))]
+            if len(literals) == len(values):
+                columns[f"{selection.table.sql_name}.{self.quote(field.name)}"] = literals
+        rows = ", ".join(f"({', '.join(row)})" for row in zip(*columns.values(), strict=True))
+        if not 0 < len(rows) <= _INDEX_FILTER_LENGTH_MAX:
+            return None
+        return f"({', '.join(columns)}) in ({self.row_list_template.format(rows) if len(columns) > 1 else rows})"
+
+
+def quote_plain_text(value: object) -> str | None:
+    """Return a string as a literal that every database reads alike, or None if it is not that simple."""
+    if isinstance(value, str) and value.isprintable() and "\\" not in value:
+        return "'" + value.replace("'", "''") + "'"
+    return None

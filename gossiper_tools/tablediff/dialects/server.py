@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import socket
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final
 
 import numpy as np
 
-from gossiper_tools.tablediff.dialects.base import INLINE_BYTES_MAX, Database, batch_keys
-from gossiper_tools.tablediff.difference import SEGMENTS, SegmentLayout
+from gossiper_tools.tablediff.dialects.base import INLINE_BYTES_MAX, Database, batch_keys, quote_plain_text
+from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout
 from gossiper_tools.tablediff.iblt import CELL_INDEX_BITS, HALF_MASK, SUBTABLES, U64, Elements
 from gossiper_tools.tablediff.schema import VARIABLE_LENGTH_KINDS, Field, Kind, Selection
 from gossiper_tools.tablediff.spool import RawRow
@@ -19,6 +22,12 @@ from gossiper_tools.tablediff.values import Converter, parse_uuid
 
 #: The column that numbers the identical rows of a table without a key.
 COPY_NUMBER_COLUMN: Final = "tablediff_copy"
+
+
+def shut_down_socket(descriptor: int) -> None:
+    """Wake up the thread that waits for a driver's socket. The driver still closes it."""
+    with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)
 
 
 class Server(Database):
@@ -120,12 +129,16 @@ class Server(Database):
         )
 
     def build_segments_query(self, selection: Selection, layout: SegmentLayout) -> str:
-        """Return a query for the index ``part``, the row count ``n`` and the digest XOR ``h`` of each segment."""
+        """Return a query for the segments that have rows.
+
+        Each result row has the index ``part``, the row count ``n``, the digest XOR ``h``, and the number of bytes
+        ``gap`` that the digests of the empty segments before it take.
+        """
         rows = self.render_from(selection, self.render_segment_filter(selection, layout, range(SEGMENTS)))
-        return (
-            f"select {self._render_segment_index(selection, layout)} part, count(*) n,"
-            f" bit_xor({self.render_row_digest(selection)}) h {rows} group by 1"
-        )
+        return f"""select part, n, h,
+                {SEGMENT_DIGEST_BYTES} * (part - coalesce(lag(part) over (order by part) + 1, 0)) gap
+            from (select {self._render_segment_index(selection, layout)} part, count(*) n,
+                bit_xor({self.render_row_digest(selection)}) h {rows} group by 1) s"""
 
     def _render_segment_index(self, selection: Selection, layout: SegmentLayout) -> str:
         key = self.render_key(selection)
@@ -157,7 +170,21 @@ class Server(Database):
         """Return a condition that matches the rows with ``keys``."""
         if selection.has_integer_key:
             return self.render_integer_key_filter(selection, keys)
-        return f"{self.render_key(selection)} in ({', '.join(map(str, self.to_sql_integers(keys)))})"
+        has_digest = f"{self.render_key(selection)} in ({', '.join(map(str, self.to_sql_integers(keys)))})"
+        index_filter = self.render_index_filter(selection, keys)
+        return f"{index_filter} and {has_digest}" if index_filter else has_digest
+
+    def render_key_literal(self, field: Field, value: object) -> str | None:
+        """Return a number, text, UUID, date or timestamp as a literal, if the column stores it in that form."""
+        if field.kind is not field.column.kind:
+            return None
+        if isinstance(value, int | Decimal):
+            return f"{Decimal(value):f}" if Decimal(value).is_finite() else None
+        if field.kind in (Kind.TIMESTAMP, Kind.DATE):
+            with suppress(ValueError):  # Only some databases accept a zero date or infinity.
+                datetime.fromisoformat(str(value))
+                return quote_plain_text(value)
+        return quote_plain_text(value) if field.kind in (Kind.TEXT, Kind.UUID) else None
 
     def to_sql_integers(self, digests: U64) -> list[int]:
         """Convert digests to this database's integer representation, which is signed by default."""
@@ -168,6 +195,12 @@ class Server(Database):
         """Return the digest and key of each selected row in ``segments``."""
         condition = self.render_segment_filter(selection, layout, segments)
         return self.fetch_packed_elements(self.build_elements_query(selection, condition))
+
+    def read_keys(self, selection: Selection, layout: SegmentLayout, segments: Sequence[int]) -> Iterator[RawRow]:
+        """Return the key, the digest and the key fields of each selected row in ``segments``."""
+        return self.read_rows(
+            selection, selection.key, self.render_segment_filter(selection, layout, segments) or "", ()
+        )
 
     def fetch_elements_by_key(self, selection: Selection, keys: U64) -> Elements:
         """Return the digest and key of each selected row whose key is in ``keys``."""

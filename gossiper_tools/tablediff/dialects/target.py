@@ -12,6 +12,7 @@ from enum import Enum, auto
 from functools import cache, cached_property
 from typing import Any, Final
 
+from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
@@ -52,6 +53,10 @@ class ForeignKey:
     is_match_full: bool = False
     """Whether a reference must be either entirely NULL or not NULL at all."""
 
+    def covers_key(self, parent: Selection) -> bool:
+        """Return True if a reference includes the key by which the parent table is compared."""
+        return all(field.name in self.parent_columns for field in parent.key)
+
 
 @dataclass(frozen=True, slots=True)
 class WriteRequest:
@@ -62,6 +67,8 @@ class WriteRequest:
     source: Database
     source_selection: Selection
     is_dry_run: bool
+    where: str | None = None
+    """The user's condition, which a row must still match when it is deleted."""
 
 
 class Target(ABC):
@@ -78,6 +85,8 @@ class Target(ABC):
         incoming: The foreign keys that reference this table.
         guarded_columns: The columns that a table which this user cannot see may reference. If there are any, no row
             is deleted and none of these columns is changed.
+        index_locks: The conditions that lock a row in the indexes which ``row_lock_clause`` does not cover.
+        is_reader: Whether this is a dry run by a user who may not write. It assumes that another user will apply it.
         sequence_positions: The value to which each sequence of the table was advanced, or None if it was not.
         notes: Side effects and omissions that the user must know about, by subject.
     """
@@ -117,8 +126,19 @@ class Target(ABC):
         self.guarded_columns: frozenset[str] = frozenset()
         self.sequence_positions: dict[str, int | None] = {}
         self.notes: Final[dict[str, str]] = {}
+        self.index_locks: list[str] = []
         self._check_table()
+        self.is_reader: Final = request.is_dry_run and not self.can_write()
+        if self.is_reader:
+            self.notes["reader"] = (
+                "this user may not write the table, so the plan assumes one with all privileges; it omits the triggers,"
+                " foreign keys and sequences that this user cannot see"
+            )
         self.inspect()
+        self._capacities = self.fetch_capacities()
+        self._required_indices = self.selection.find_indices(
+            [field.name for field in self.fields if not self._capacities[field.name].is_nullable]
+        )
         self._encoders = [self._make_checked_encoder(field) for field in self.selection.fields]
         self._locator_encoders = [self.make_encoder(field) for field in self.locator_fields]
 
@@ -143,6 +163,14 @@ class Target(ABC):
     @abstractmethod
     def inspect(self) -> None:
         """Load the foreign keys, and raise :class:`TableRejectedError` if a write would have unwanted side effects."""
+
+    def can_write(self) -> bool:
+        """Return True if this user may insert, update or delete rows."""
+        return True
+
+    @abstractmethod
+    def fetch_capacities(self) -> dict[str, Capacity]:
+        """Return the declared limits of each column."""
 
     @abstractmethod
     def is_enforcing(self, action: Action, *, is_joint: bool) -> bool:
@@ -182,6 +210,8 @@ class Target(ABC):
         Raises:
             TableRejectedError: The user has not accepted the risk.
         """
+        if risk is Risk.TRIGGERS:
+            problem += "; an undo does not revert what a trigger writes"
         if risk not in self.database.allowed_risks:
             raise TableRejectedError(f"{self.table.name}: {problem}; to accept this risk, use --allow {risk}")
         self.notes[problem] = f"accepted with --allow {risk}: {problem}"
@@ -211,7 +241,7 @@ class Target(ABC):
     def _make_checked_encoder(self, field: Field) -> Converter:
         if field.column.is_generated and field not in self.selection.key:
             return lambda _: None
-        encode = self.make_encoder(field)
+        encode, capacity = self.make_encoder(field), self._capacities[field.name]
 
         def encode_or_reject(value: Any) -> Any:
             if type(value) is Invalid:
@@ -219,6 +249,7 @@ class Target(ABC):
                     f"column {field.name}: {quote_value(value)} is not a valid {field.kind} value"
                 )
             try:
+                capacity.check(field, value)
                 return encode(value)
             except (ArithmeticError, RecursionError, ValueError) as error:
                 reason = "it is not valid Unicode" if isinstance(error, UnicodeError) else error
@@ -228,6 +259,9 @@ class Target(ABC):
 
     def encode(self, row: Row) -> Parameters:
         """Convert a source row to one parameter per compared field, or raise :class:`UnwritableRowsError`."""
+        for index in self._required_indices:
+            if row[index] is None:
+                raise UnwritableRowsError(f"column {self.selection.fields[index].name} cannot hold NULL")
         return convert_row(self._encoders, row)
 
     def encode_locator(self, locator: Row) -> Parameters:

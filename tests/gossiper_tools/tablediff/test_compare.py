@@ -17,7 +17,7 @@ from sql_servers import NewDatabase, SqlServer, run_sql, running_postgresql
 
 from gossiper_tools.tablediff import DatabaseError, TableRejectedError, compare, comparison, repair
 from gossiper_tools.tablediff.catalog import TableRequest
-from gossiper_tools.tablediff.connections import DatabasePair, open_databases
+from gossiper_tools.tablediff.connections import ConnectionPool, DatabasePair
 from gossiper_tools.tablediff.dialects import open_database
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.dialects.server import Server
@@ -182,7 +182,7 @@ def test_columns_and_where_restrict_the_comparison(new_database: NewDatabase) ->
 def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: str) -> None:
     fill = "insert into t select g from generate_series(1, 20000) g"
     url = new_database("postgresql", f"create table t (id {type_} primary key)", fill, "analyze t")
-    with open_databases((url, url)) as connections:
+    with ConnectionPool((url, url)) as pool, pool.acquire() as connections:
         databases = connections.databases
         selection = open_pair(connections).selections[0]
         assert isinstance(databases[0], Server)
@@ -196,7 +196,7 @@ def test_single_rows_are_found_by_the_index(new_database: NewDatabase, type_: st
 def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDatabase, kind: str) -> None:
     rows = ", ".join(f"({number})" for number in range(-100, 100))
     url = new_database(kind, "create table t (id integer primary key)", f"insert into t values {rows}")
-    with open_databases((url, url)) as connections:
+    with ConnectionPool((url, url)) as pool, pool.acquire() as connections:
         databases = connections.databases
         database, selection = databases[0], open_pair(connections).selections[0]
         for size in (5, 5_000):
@@ -210,13 +210,13 @@ def test_iblt_built_in_sql_matches_the_python_implementation(new_database: NewDa
 def test_replication_lag_is_not_reported_as_a_difference(new_database: NewDatabase) -> None:
     first = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 0 where id in (1, 2, 3)")
     second = new_database("postgresql", *NUMBERS_TABLE, "update t set n = 5 where id = 3")
-    with open_databases((first, second)) as connections:
+    with ConnectionPool((first, second)) as pool, pool.acquire() as connections:
         pair = open_pair(connections)
         difference = pair.find_difference()
         assert difference.changed.tolist() == [1, 2, 3]
         run_sql(second, "update t set n = 0 where id = 1", "update t set n = 7 where id = 3")
-        confirmed, _ = pair.settle(difference, 0)
-        assert confirmed.changed.tolist() == [2, 3]
+        connections.refresh()
+        assert [part.changed.tolist() for part in pair.recheck(difference)] == [[2], [3]]
 
 
 @pytest.mark.slow
@@ -298,7 +298,7 @@ def test_sqlite_key_is_an_integer_only_if_all_its_values_are(new_database: NewDa
     table = "create table t (id bigint primary key, n int)"
     first, second = (new_database("sqlite", table, f"insert into t values (1, 1), (2, {n})") for n in (1, 2))
     assert compare(first, second, table="t", lag_seconds=0, throttle=0.5).changed == 1
-    with open_databases((first, second)) as connections:
+    with ConnectionPool((first, second)) as pool, pool.acquire() as connections:
         databases = connections.databases
         pair = open_pair(connections)
         databases[1].refresh()

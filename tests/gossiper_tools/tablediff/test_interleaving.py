@@ -19,7 +19,16 @@ import pymysql
 import pytest
 from sql_servers import NewDatabase, run_sql, running_postgresql
 
-from gossiper_tools.tablediff import DatabaseError, TableRejectedError, TableRepair, compare, repair, repair_schema
+from gossiper_tools.tablediff import (
+    DatabaseError,
+    TableRejectedError,
+    TableRepair,
+    TablesError,
+    compare,
+    repair,
+    repair_schema,
+    undo,
+)
 from gossiper_tools.tablediff.cli.main import main
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.dialects.mysql.database import Mysql, parse_connection_options
@@ -175,12 +184,12 @@ def test_row_that_was_deleted_after_the_comparison_is_inserted_in_the_next_round
 
 
 @pytest.mark.parametrize("kind", [P, M, S])
-def test_row_that_leaves_the_condition_is_not_written(create: NewDatabase, application: Application, kind: str) -> None:
+def test_row_that_leaves_the_condition_is_not_deleted(create: NewDatabase, application: Application, kind: str) -> None:
     """The column of the condition is not compared, so the row's digest does not reveal the change."""
     table = "create table t (id integer primary key, n integer, region integer)"
-    a, b = (create(kind, table, f"insert into t values (1, {n}, 1)") for n in (1, 0))
+    a, b = create(kind, table), create(kind, table, "insert into t values (1, 0, 1)")
     application.before(DATABASE_TYPES[kind], "begin_write", b, "update t set region = 2")
-    assert apply_repair(a, b, columns=["n"], where="region = 1").updated == 0
+    assert apply_repair(a, b, columns=["n"], where="region = 1").deleted == 0
     assert read_rows(b) == [(1, 0, 2)]
 
 
@@ -270,6 +279,33 @@ def test_key_that_becomes_ambiguous_in_the_source_is_rejected(
     assert read_rows(b) == []
 
 
+def test_source_that_is_emptied_during_a_repair_meets_the_brake(create: NewDatabase, application: Application) -> None:
+    a, b = (create(S, TABLE, f"insert into t values (1, {n}), (2, 0)") for n in (1, 0))
+    application.before_write(a, "delete from t")
+    with pytest.raises(TablesError, match="--max-delete"):
+        apply_repair(a, b, delete_percent_max=50)
+    assert len(read_rows(b)) == 2
+
+
+def test_undo_returns_to_what_the_application_wrote_between_two_rounds(
+    create: NewDatabase, application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Row 1 is written twice because the source changes, and row 2 because the application overwrites it."""
+    a, b = (create(S, TABLE, f"insert into t values (1, {n}), (2, {n})") for n in (1, 0))
+    application.before_write(a, "update t set n = 2 where id = 1")
+    commit, statements = Sqlite.commit, ["update t set n = 7 where id = 2"]
+
+    def commit_and_overwrite(database: Sqlite) -> None:
+        commit(database)
+        run_sql(b, *statements)
+        statements.clear()
+
+    monkeypatch.setattr(Sqlite, "commit", commit_and_overwrite)
+    assert apply_repair(a, b, undo_file="t.undo").updated == 4
+    undo(b, "t.undo")
+    assert read_rows(b) == [(1, 0), (2, 7)]
+
+
 def test_rejected_row_is_retried_if_the_source_corrects_it(create: NewDatabase, application: Application) -> None:
     a = create(S, TABLE, "insert into t values (1, -1), (2, 1)")
     b = create(S, "create table t (id integer primary key, n integer check (n > 0))")
@@ -323,6 +359,21 @@ def test_row_cannot_gain_a_child_while_it_is_deleted(create: NewDatabase, applic
     committed = application.before_write(b, "insert into child values (1, 1)")
     assert apply_repair(a, b, "parent").completed
     assert (committed, run_sql(b, SELECT_ORPHANS)) == ([False], [])
+
+
+@pytest.mark.parametrize("kind", [P, M])
+@pytest.mark.parametrize("source_rows", [["insert into t values (1, 6)"], []], ids=["update", "delete"])
+def test_referenced_unique_value_is_locked_like_a_primary_key(
+    create: NewDatabase, application: Application, kind: str, source_rows: list[str]
+) -> None:
+    schema = (
+        "create table t (id integer primary key, code integer unique)",
+        "create table child (code integer, foreign key (code) references t (code))",
+    )
+    a, b = create(kind, *schema, *source_rows), create(kind, *schema, "insert into t values (1, 5)")
+    committed = application.before_write(b, "insert into child values (5)")
+    assert apply_repair(a, b).completed
+    assert committed == [False]
 
 
 @pytest.mark.parametrize("kind", [P, M])
@@ -460,7 +511,7 @@ def test_column_that_is_dropped_during_a_comparison_is_not_read_as_a_string(
     """SQLite takes a quoted name that matches no column for a string, which here equals the other table's value."""
     table = "create table t (id integer primary key, n text)"
     a, b = (create(S, table, f"insert into t values (1, '{text}')") for text in ("n", "other"))
-    application.before(Sqlite, "refresh", b, "alter table t drop column n")
+    application.before(Sqlite, "fetch_segment_digests", b, "alter table t drop column n")
     with pytest.raises(DatabaseError):
         compare(a, b, table="t", where="id > 0", lag_seconds=0)
 
@@ -539,7 +590,9 @@ def test_row_that_changes_between_all_checks_is_unsettled(create: NewDatabase, m
 
     monkeypatch.setattr(Sqlite, "refresh", refresh_and_write)
     result = compare(a, b, table="t", lag_seconds=0)
-    assert (result.changed, result.unsettled, result.equal) == (0, 1, False)
+    assert (result.changed, result.unsettled, result.outcome) == (0, 1, "undecided")
+    assert "id 1" in result.notes[0]
+    assert main(["compare", a, b, "--lag=0"]) == main(["repair", a, b, "--source=A", "--apply", "--lag=0"]) == 5
 
 
 @pytest.mark.slow

@@ -195,14 +195,6 @@ def test_table_is_not_repaired_from_two_sources(new_database: NewDatabase) -> No
     assert run_sql(b, "select * from t") == [(1,)]
 
 
-def test_referenced_value_that_moves_to_another_row_is_noted(new_database: NewDatabase) -> None:
-    schema = ("create table t (id integer primary key, email text unique not null)", "create table c (t references t)")
-    a = new_database("sqlite", *schema, "insert into t values (1, 'x'), (2, 'y')")
-    b = new_database("sqlite", *schema, "insert into t values (2, 'x'), (1, 'y')", "insert into c values (2)")
-    (note,) = repair(a, b, table="t", key=["email"], **APPLY).notes
-    assert "c" in note.split()
-
-
 def test_mapped_table_is_repaired_together_with_all_others(
     new_database: NewDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,12 +34,12 @@ def urls(new_database: NewDatabase) -> tuple[str, str]:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("tables", []), ("columns", []), ("key", ()), ("schema", ""), ("schema", ("main", "")), ("where", " ")],
+    [("tables", []), ("columns", []), ("key", ()), ("schemas", []), ("schemas", [("main", "")]), ("where", " ")],
 )
 def test_empty_selection_does_not_select_everything(urls: tuple[str, str], name: str, value: Any) -> None:
     with pytest.raises(ValueError, match=name):
         repair_schema(*urls, source="A", apply=True, lag_seconds=0, **{name: value})
-    if name not in ("tables", "schema"):
+    if name not in ("tables", "schemas"):
         with pytest.raises(ValueError, match=name):
             compare(*urls, table="t", lag_seconds=0, **{name: value})
     assert read_value(urls[1]) == 2
@@ -64,7 +64,7 @@ def test_apply_must_be_a_bool(urls: tuple[str, str], value: Any) -> None:
         *([option, ""] for option in ("--table", "--schema", "--columns", "--key", "--where")),
         ["--source", "B"],
         ["--where", "id = 2", "--where=id = 1"],
-        ["--schema", "other", "--schema", "main"],
+        ["--max-delete", "nan"],
     ],
 )
 def test_empty_or_repeated_option_is_a_usage_error(
@@ -123,15 +123,10 @@ def test_partition_of_a_source_is_not_written(postgresql: SqlServer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
-def test_unique_value_of_a_referenced_deleted_row_names_a_remedy_that_works(
-    new_database: NewDatabase, kind: str
-) -> None:
+def test_unique_value_of_a_referenced_deleted_row_can_move(new_database: NewDatabase, kind: str) -> None:
     schema = "create table t (id int primary key, u int unique, boss int, foreign key (boss) references t (id))"
     a = new_database("sqlite", schema, "insert into t values (1, 20, null), (2, 30, null)")
     b = new_database(kind, schema, "insert into t values (3, 30, null), (1, 10, 3), (2, 20, 3)")
-    result = repair(a, b, table="t", source="A", apply=True, lag_seconds=0)
-    assert [row.key["id"] for row in result.unrepaired_rows if "hand" in row.reason] == ["3"]
-    run_sql(b, "update t set boss = null where boss = 3")
     assert repair(a, b, table="t", source="A", apply=True, lag_seconds=0).completed
 
 

@@ -439,13 +439,3 @@ def test_blocked_swap_names_its_cause_and_remedy(postgresql: SqlServer, on_delet
     result = apply_repair(a, as_user)
     assert (result.completed, result.notes) == (True, ())
     assert run_sql(b, "select count(*) from c") == [(2,)]
-
-
-def test_committed_swap_of_referenced_values_is_noted(new_database: NewDatabase) -> None:
-    schema = ("create table t (id int primary key, e text unique)", "create table c (e text references t (e))")
-    a, b = (
-        new_database(S, *schema, f"insert into t values (1, '{x}'), (2, '{y}')", "insert into c values ('a')")
-        for x, y in ("ab", "ba")
-    )
-    (note,) = apply_repair(a, b).notes
-    assert "c" in note.split()

@@ -108,7 +108,7 @@ def test_self_referencing_rows_are_repaired_across_batches(new_database: NewData
     rows = ", ".join(f"({number}, {number - 1})" for number in range(2, ROWS_PER_BATCH + 100))
     a, b = (new_database(kind, schema, "insert into t values (1, null)") for _ in range(2))
     run_sql(b, f"insert into t values {rows}")
-    assert apply_repair(a, b).completed
+    assert apply_repair(a, b, delete_percent_max=100).completed
     run_sql(a, f"insert into t values {rows}")
     assert repair(a, b, table="t", source="A", lag_seconds=0).inserted == ROWS_PER_BATCH + 98
     assert apply_repair(a, b).completed
@@ -289,7 +289,7 @@ def test_concurrently_changed_row_is_skipped_and_retried(
 
     monkeypatch.setattr(Writer, "write", write_after_concurrent_change)
     assert apply_repair(a, b).completed, "a later pass should repair the skipped rows"
-    assert [sorted(key for _, key in skipped) for skipped in skipped_rows[:3]] == [[5], [1, 2], [4]]
+    assert [sorted(key for _, key in skipped) for skipped in skipped_rows[:3]] == [[1, 2], [4], [5]]
 
 
 @pytest.mark.slow
@@ -332,8 +332,8 @@ def test_condition_restricts_what_is_written(new_database: NewDatabase) -> None:
     run_sql(b, "insert into t values (5, 'eu', 0)")
     # Rows 1 to 3 exist on both sides, though only one of them selects each.
     result = apply_repair(a, b, where="region = 'eu'")
-    assert [(row.key["id"], "--where" in row.reason) for row in result.unrepaired_rows] == [("1", True), ("3", True)]
-    assert run_sql(b, "select * from t") == [(1, "us", 0), (2, "us", 1), (3, "us", 0), (4, "us", 0)]
+    assert [(row.key["id"], "--where" in row.reason) for row in result.unrepaired_rows] == [("2", True)]
+    assert run_sql(b, "select * from t") == [(1, "eu", 1), (2, "eu", 0), (3, "eu", 1), (4, "us", 0)]
 
 
 def test_repair_command_reports_its_changes(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:

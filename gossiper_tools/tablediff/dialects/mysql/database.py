@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
-from gossiper_tools.tablediff.dialects.base import CONNECT_TIMEOUT_SECONDS
-from gossiper_tools.tablediff.dialects.server import Server
-from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout
+from gossiper_tools.tablediff.dialects.base import CONNECT_TIMEOUT_SECONDS, LOCK_TIMEOUT_SECONDS
+from gossiper_tools.tablediff.dialects.server import Server, shut_down_socket
+from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SegmentLayout
 from gossiper_tools.tablediff.errors import (
     Cause,
     ConnectionLostError,
@@ -48,7 +48,11 @@ _SESSION_SETTINGS: Final = f"""set time_zone = '+00:00', sql_mode = '{SQL_MODE}'
     /*M! max_recursive_iterations = 4194304, */ /*!80000 cte_max_recursion_depth = 4194304, */
     tmp_table_size = 67108864, max_heap_table_size = 67108864, sql_select_limit = 18446744073709551615,
     sql_quote_show_create = 1, sql_safe_updates = 0, sql_auto_is_null = 0, unique_checks = 1,
-    innodb_lock_wait_timeout = 1"""
+    innodb_lock_wait_timeout = 1, lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}"""
+#: The SQL modes that change the text from which a digest is computed.
+_UNSUPPORTED_MODES: Final = frozenset(("ORACLE", "EMPTY_STRING_IS_NULL", "PAD_CHAR_TO_FULL_LENGTH"))
+#: The SQL modes that reject our queries, and select no other rows. The server lists the parts of ANSI separately.
+_GROUPING_MODES: Final = frozenset(("ONLY_FULL_GROUP_BY", "ANSI"))
 _INTEGER_TYPES: Final = ("tinyint", "smallint", "mediumint", "int", "bigint")
 _KIND_BY_TYPE: Final = {
     **dict.fromkeys((*_INTEGER_TYPES, "decimal", "bit", "year"), Kind.NUMBER),
@@ -171,6 +175,7 @@ class Mysql(Server):
     engine = "mysql"
     identifier_quote = "`"
     division_operator = "div"
+    row_list_template = "{}"
     sha256_text_template = sha256_bytes_template = "sha2({}, 256)"
     optimization_fence = f" limit {2**64 - 1}"
 
@@ -180,6 +185,7 @@ class Mysql(Server):
         try:
             self._options = {
                 "connect_timeout": CONNECT_TIMEOUT_SECONDS,
+                "read_timeout": CONNECT_TIMEOUT_SECONDS,  # The other timeout does not cover the handshake.
                 **parse_connection_options(url),
                 "charset": "utf8mb4",  # Any other would replace characters with question marks.
                 "use_unicode": True,
@@ -195,8 +201,11 @@ class Mysql(Server):
         except (AttributeError, OSError, RuntimeError, TypeError, ValueError) as error:  # PyMySQL validates nothing.
             raise DatabaseError(f"{self.display_name}: invalid URL: {redact(str(error), url)}") from None
         try:
+            ((self._default_schema, self._packet_bytes_max, self._user_time_zone, self._user_sql_mode),) = self.execute(
+                "select database() d, @@max_allowed_packet p, @@time_zone z, @@sql_mode m"
+            )
             self.execute(_SESSION_SETTINGS)
-            ((self._default_schema, self._packet_bytes_max),) = self.execute("select database(), @@max_allowed_packet")
+            self._connection._read_timeout = None  # type: ignore[attr-defined]  # noqa: SLF001 - It has no setter.
         except BaseException:
             self.close()
             raise
@@ -329,6 +338,49 @@ class Mysql(Server):
         ):
             cursor.execute("kill query %s", (self._connection.thread_id(),))  # type: ignore[no-untyped-call]
 
+    def disconnect(self) -> None:
+        """Shut down the socket. The other connections have a read timeout."""
+        if (socket := getattr(self._connection, "_sock", None)) is not None:
+            shut_down_socket(socket.fileno())
+
+    @contextmanager
+    def use_user_settings(self) -> Iterator[None]:
+        """Restore the session's own time zone and SQL mode during the block.
+
+        Raises:
+            TableRejectedError: Rows cannot be hashed in that mode.
+            DatabaseError: The settings could not be changed.
+        """
+        modes = set((self._user_sql_mode or "").split(",")) - _GROUPING_MODES
+        if unsupported := modes & _UNSUPPORTED_MODES:
+            raise TableRejectedError(
+                f"--where cannot be evaluated in the SQL mode {min(unsupported)} of {self.display_name}; choose another"
+                " one with the URL parameter sql_mode"
+            )
+        self.execute("set time_zone = %s, sql_mode = %s", (self._user_time_zone, ",".join(modes)))
+        try:
+            yield
+        finally:
+            self.close_streams()
+            try:
+                self.execute(_SESSION_SETTINGS)
+            except DatabaseError:
+                self.close()  # Otherwise timestamps would be written in the wrong zone.
+                raise
+
+    def disable_binary_log(self) -> None:
+        """Keep all further writes out of the binary log."""
+        self.refresh()  # The setting cannot be changed in a transaction.
+        with self._translate_errors(), self._connection.cursor() as cursor:
+            cursor.execute("set sql_log_bin = 0")
+
+    def fetch_address(self) -> str:
+        """Return the address and the ID of the server, and the default schema."""
+        connection = self._connection
+        ((server_id,),) = self.execute("select @@server_id")
+        address = connection.unix_socket or f"{connection.host}:{connection.port}"
+        return f"{address!s}/{self._default_schema or ''} (server_id {server_id})"
+
     def close(self) -> None:
         """Close the connections."""
         for connection in (self._connection, self.__dict__.get("_monitor_connection")):
@@ -376,9 +428,10 @@ class Mysql(Server):
         return False
 
     def search_tables(self, schema: str | None, name: str) -> list[TableName]:
-        """Return the tables and views that are called ``name`` regardless of case."""
+        """Return the tables and views that are called ``name`` apart from case and underscores."""
         query = """select table_schema s, table_name t from information_schema.tables
-            where table_schema = %s and lower(convert(table_name using utf8mb4)) = lower(%s)"""
+            where table_schema = %s
+                and replace(lower(convert(table_name using utf8mb4)), '_', '') = replace(lower(%s), '_', '')"""
         return [TableName(*row) for row in self.execute(query, (schema or self._default_schema, name))]
 
     def query_catalog(self, columns: str, view: str, name: TableName, suffix: str = "") -> list[Any]:
@@ -453,12 +506,12 @@ class Mysql(Server):
 
     def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
         """Return the row count and the digest XOR, and keep the segment digests in a session variable."""
-        segment_digests = _render_packed_concat([("h & 16777215", SEGMENT_DIGEST_BYTES)])
+        digest = _render_packed_integer("h & 16777215", SEGMENT_DIGEST_BYTES)
         self.execute(f"""
-            select coalesce(sum(n), 0), coalesce(bit_xor(h), 0), {segment_digests}
+            select coalesce(sum(n), 0), coalesce(bit_xor(h), 0),
+                coalesce(group_concat(repeat(x'00', gap), {digest} order by part separator ''), x'')
             into @tablediff_rows, @tablediff_total, @tablediff_digests
-            from {_render_index_series(SEGMENTS)}
-            left join ({self.build_segments_query(selection, layout)}) r on part = place""")
+            from ({self.build_segments_query(selection, layout)}) r""")
         ((row_count, digest_xor),) = self.execute("select @tablediff_rows n, @tablediff_total h")
         return int(row_count), int(digest_xor) % 2**64
 
@@ -491,6 +544,16 @@ class Mysql(Server):
         key = super().render_key(selection)
         return f"cast({key} as signed)" if selection.has_integer_key else key
 
+    def render_key_literal(self, field: Field, value: object) -> str | None:
+        """Return a literal that needs no conversion to the character set of its column."""
+        column, literal = get_details(field.column), super().render_key_literal(field, value)
+        if field.kind is Kind.BYTES and isinstance(value, bytes):
+            return f"x'{value.hex()}'"
+        if literal is None or column.type in ("bit", "year", "enum", "inet4", "inet6"):
+            return None
+        is_compatible = literal.isascii() and column.charset in (*_LOSSLESS_CHARSETS, "ascii")
+        return literal if is_compatible or column.charset == "utf8mb4" else None
+
     def to_sql_integers(self, digests: U64) -> list[int]:
         """Convert digests to unsigned integers, because MySQL computes unsigned digests."""
         unsigned_values: list[int] = digests.tolist()
@@ -509,7 +572,8 @@ class Mysql(Server):
         del selection
         text = self.render_row_text(fields, is_numbered=is_numbered)
         digest = f"cast(conv(left(sha2({text}, 256), 16), 16, 10) as unsigned)"
-        return f"coalesce({digest}, {_OVERFLOW_OPERAND} + cast(({self.render_is_null(fields[0])}) + 1 as unsigned))"
+        # The optimizer would evaluate a constant operand, even if no row needs it.
+        return f"coalesce({digest}, {_OVERFLOW_OPERAND} + cast(rand() + 1 as unsigned))"
 
     def is_binary(self, field: Field) -> bool:
         """Return True for binary strings, and for types such as geometries that are read in their internal format."""
@@ -522,6 +586,9 @@ class Mysql(Server):
             return name if field.column.kind is Kind.BYTES else f"cast({name} as binary)"
         if field.kind is Kind.NUMBER:  # The addition removes ZEROFILL padding, and widens FLOAT and BIT.
             return f"cast({name} + {'0e0' if field.column.kind is Kind.FLOAT else '0'} as char)"
+        if field.column.type == "timestamp":  # This is in UTC whatever the session's zone. A zero date has no zone.
+            in_utc = f"timestamp '1970-01-01 00:00:00' + interval unix_timestamp({name}) second"
+            return f"if(unix_timestamp({name}) > 0, cast({in_utc} as char), cast({name} as char))"
         if get_details(field.column).charset is None:
             return f"cast({name} as char)"
         text = f"convert({name} using utf8mb4)"

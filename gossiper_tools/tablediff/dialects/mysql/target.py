@@ -10,8 +10,10 @@ import math
 import re
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, Final
 
+from gossiper_tools.tablediff.capacity import CAPACITY_SQL, Capacity
 from gossiper_tools.tablediff.dialects.mysql.database import SQL_MODE, Mysql, get_details
 from gossiper_tools.tablediff.dialects.target import (
     Action,
@@ -58,14 +60,30 @@ class _MysqlTarget(Target):
                 f"{name} uses the {engine} engine, in which a failed write cannot be rolled back; convert it with:"
                 f" alter table {self.table.sql_name} engine = InnoDB"
             )
-        self._grants = [match for (line,) in self.database.execute("show grants") if (match := _GRANT.match(line))]
         self._inspect_triggers()
         self._inspect_foreign_keys()
+        self.index_locks = self._render_index_locks()
+        self._script_settings = dict(_SCRIPT_SETTINGS)
         self._inspect_replication()
         for (column,) in self._server.query_catalog(
             "column_name", "columns", name, "and column_default like 'nextval(%%'"
         ):
             self.notes[column] = f"the sequence of column {column} is not advanced; advance it with setval if necessary"
+
+    def can_write(self) -> bool:
+        rows = self.database.execute(
+            "select privileges from information_schema.columns where table_schema = %s and table_name = %s",
+            (self.table.name.schema, self.table.name.name),
+        )
+        return any(re.search("insert|update", row[0]) for row in rows) or self._has_table_privilege("DELETE")
+
+    def fetch_capacities(self) -> dict[str, Capacity]:
+        columns = f"column_name, {CAPACITY_SQL}, column_type like '%%unsigned%%'"
+        return {name: Capacity(*row) for name, *row in self._server.query_catalog(columns, "columns", self.table.name)}
+
+    @cached_property
+    def _grants(self) -> list[re.Match[str]]:
+        return [match for (line,) in self.database.execute("show grants") if (match := _GRANT.match(line))]
 
     def _list_grants(self, privilege: str) -> Iterator[tuple[str, str, str]]:
         """Yield the verb, the schema pattern and the table of each grant or partial revoke of ``privilege``."""
@@ -87,7 +105,7 @@ class _MysqlTarget(Target):
 
     def _inspect_triggers(self) -> None:
         name = self.table.name
-        if not self._has_table_privilege("TRIGGER"):
+        if not self.is_reader and not self._has_table_privilege("TRIGGER"):
             self.require(
                 Risk.TRIGGERS,
                 "it may have triggers that this user cannot see (make them visible with:"
@@ -127,28 +145,67 @@ class _MysqlTarget(Target):
         if self._is_catalog_partial and Risk.HIDDEN_REFERENCES in self.database.allowed_risks:
             self._is_catalog_partial = False
             self.notes["references"] = (
-                f"accepted with --allow {Risk.HIDDEN_REFERENCES}: only visible tables are checked"
+                f"accepted with --allow {Risk.HIDDEN_REFERENCES}: only visible tables are checked, so rows in hidden"
+                " ones may lose their parent"
             )
-        if self._is_catalog_partial:
+        if self._is_catalog_partial and not self.is_reader:
             unique_columns = self._server.query_catalog("column_name", "statistics", name, "and non_unique = 0")
             self.guarded_columns = frozenset(column for (column,) in unique_columns if column is not None)
 
+    def _render_index_locks(self) -> list[str]:
+        """Return a condition for each secondary index that a foreign key may use, which locks the row's entry in it.
+
+        A session that inserts a child locks its parent only in that index, where a lock on the row does not stop it.
+        """
+        indexes: dict[str, list[str]] = {}
+        suffix = "and index_name <> 'PRIMARY' and index_type = 'BTREE' order by seq_in_index"
+        for index, column in self._server.query_catalog(
+            "index_name, column_name", "statistics", self.table.name, suffix
+        ):
+            indexes.setdefault(index, []).append(column)
+        table, quote, conditions = self.table.sql_name, self.database.quote, []
+        for index, columns in indexes.items():
+            if any(key.parent_columns[0] == columns[0] for key in self.incoming):
+                names = map(quote, [*filter(None, columns), *(field.name for field in self.selection.key)])
+                is_same = " and ".join(f"tablediff_entry.{name} <=> {table}.{name}" for name in names)
+                entry = f"select 1 from {table} tablediff_entry force index ({quote(index)}) where {is_same} limit 1"
+                conditions.append(f"({table}.{quote(columns[0])} is null or ({entry}{self.row_lock_clause}))")
+        return conditions
+
     def _inspect_replication(self) -> None:
         """Reject the table if this server is a replica, or if the source is a replica of this server."""
+        source = self.request.source
+        ((server_id, has_binary_log),) = self.database.execute("select @@server_id, @@log_bin")
         if _list_replication_sources(self._server):
+            problem = "its server is a replica, and replication stops if it delivers a row that was already repaired"
+            if has_binary_log:
+                problem += "; the repair bypasses the binary log, so replicas of this server do not receive it"
+            self.require(Risk.REPLICATION, problem)
+            if has_binary_log:
+                self._bypass_binary_log()
+        elif has_binary_log and isinstance(source, Mysql) and {server_id, None} & _list_replication_sources(source):
             self.require(
                 Risk.REPLICATION,
-                "its server is a replica, and replication stops if it delivers a row that was already repaired",
+                "the other database is a replica, and its replication stops if it receives a repaired row that it"
+                " already has",
             )
-        source = self.request.source
-        if isinstance(source, Mysql):
-            ((server_id, has_binary_log),) = self.database.execute("select @@server_id, @@log_bin")
-            if has_binary_log and {server_id, None} & _list_replication_sources(source):
-                self.require(
-                    Risk.REPLICATION,
-                    "the other database is a replica, and its replication stops if it receives a repaired row that it"
-                    " already has",
-                )
+
+    def _bypass_binary_log(self) -> None:
+        """Keep the repair from becoming a transaction that the primary lacks, which stops replication with GTIDs.
+
+        Raises:
+            TableRejectedError: This user may not do that.
+        """
+        self._script_settings["sql_log_bin"] = "0"
+        if self.is_reader:
+            return
+        try:
+            self._server.disable_binary_log()
+        except DatabaseError as error:
+            raise TableRejectedError(
+                f"{self.table.name} is on a replica, where a GTID of its own would stop replication, and this user"
+                f" cannot set sql_log_bin = 0 ({error})"
+            ) from error
 
     def is_enforcing(self, action: Action, *, is_joint: bool) -> bool:
         # An insert cannot affect a hidden table, so rows in a cycle can be inserted in any case.
@@ -194,8 +251,8 @@ class _MysqlTarget(Target):
         return self._server.execute_writes(query for query, _ in self.build_row_statements(action, fields, rows))
 
     def render_script_frame(self) -> tuple[list[str], list[str]]:
-        save = ", ".join(f"@old_{name} = @@{name}, {name} = {value}" for name, value in _SCRIPT_SETTINGS.items())
-        restore = ", ".join(f"{name} = @old_{name}" for name in _SCRIPT_SETTINGS)
+        save = ", ".join(f"@old_{name} = @@{name}, {name} = {value}" for name, value in self._script_settings.items())
+        restore = ", ".join(f"{name} = @old_{name}" for name in self._script_settings)
         return [f"set {save}", "start transaction"], ["commit", f"set {restore}"]
 
 

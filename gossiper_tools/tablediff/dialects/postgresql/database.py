@@ -10,14 +10,14 @@ from __future__ import annotations
 import secrets
 from collections.abc import Generator, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 
-from gossiper_tools.tablediff.dialects.base import CONNECT_TIMEOUT_SECONDS
-from gossiper_tools.tablediff.dialects.postgresql.owner_code import find_owner_code
-from gossiper_tools.tablediff.dialects.server import COPY_NUMBER_COLUMN, Server
-from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout
+from gossiper_tools.tablediff.dialects.base import CONNECT_TIMEOUT_SECONDS, LOCK_TIMEOUT_SECONDS
+from gossiper_tools.tablediff.dialects.postgresql.owner_code import OVERLOAD_QUERY, find_owner_code
+from gossiper_tools.tablediff.dialects.server import COPY_NUMBER_COLUMN, Server, shut_down_socket
+from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SegmentLayout
 from gossiper_tools.tablediff.errors import (
     Cause,
     ConnectionLostError,
@@ -35,6 +35,7 @@ from gossiper_tools.tablediff.values import UUID_PATTERN
 
 try:
     import psycopg
+    import psycopg.sql
 except ImportError as error:
     raise DatabaseError("PostgreSQL support requires psycopg: pip install 'gossiper[postgresql]'") from error
 
@@ -61,8 +62,16 @@ _COMMON_SETTINGS: Final = (
     "idle_in_transaction_session_timeout = 0",
 )
 #: Sort-based grouping is slower than hashing. Rows of integers are cheap to pass between parallel workers.
-_READ_SETTINGS: Final = (*_COMMON_SETTINGS, "enable_sort = off", "work_mem = '64MB'", "parallel_tuple_cost = 0")
+_READ_SETTINGS: Final = (
+    *_COMMON_SETTINGS,
+    "enable_sort = off",
+    "work_mem = '64MB'",
+    "parallel_tuple_cost = 0",
+    f"lock_timeout = '{LOCK_TIMEOUT_SECONDS}s'",
+)
 _WRITE_SETTINGS: Final = (*_COMMON_SETTINGS, "lock_timeout = '500ms'")
+#: The settings besides the search path that decide what the user's condition means.
+_USER_SETTING_NAMES: Final = ("timezone", "intervalstyle", "lc_monetary", "array_nulls", "standard_conforming_strings")
 
 _INTEGER_TYPES: Final = ("int2", "int4", "int8")
 _KIND_BY_BUILTIN_TYPE: Final = {
@@ -100,7 +109,7 @@ _DESCRIBE_QUERY: Final = """select json_build_array(
     relkind = 'r' and exists (select from pg_inherits where inhparent = c.oid),
     (with recursive base(attnum, type) as (
             select attnum, atttypid from pg_attribute where attrelid = c.oid and attnum > 0 and not attisdropped
-            union all select attnum, typbasetype from base join pg_type on oid = type where typtype = 'd')
+            union all select attnum, (select typbasetype from pg_type where oid = type) from base where type <> 0)
         select json_agg(json_build_array(attname, t.typname, nullif(nspname, 'pg_catalog'), concat(
             case when t.typtype = 'e' or (t.typtype = 'b' and t.typname = 'citext') then 't' end,
             case when e.typtype = 'e' then 'l' end,
@@ -113,12 +122,19 @@ _DESCRIBE_QUERY: Final = """select json_build_array(
         join pg_namespace n on n.oid = t.typnamespace left join pg_type e on e.oid = t.typelem where attrelid = c.oid),
     (select json_agg(names order by not indisprimary, indexrelid) from (
         select indexrelid, indisprimary, json_agg(attname order by place) names
-        from pg_index cross join unnest(indkey::int2[]) with ordinality k(attnum, place)
+        from (select * from pg_index where indrelid = c.oid offset 0) x
+        cross join unnest(indkey::int2[]) with ordinality k(attnum, place)
         join pg_attribute a on attrelid = indrelid and a.attnum = k.attnum
-        where indrelid = c.oid and indisunique and indisvalid and indpred is null and indexprs is null
+        where indisunique and indisvalid and indpred is null and indexprs is null
             and place <= indnkeyatts
         group by 1, 2 having bool_and(attnotnull)) i)) t
     from pg_class c where oid = to_regclass($1)"""
+#: The columns that contain an oid, also inside a domain, an array or a composite type.
+_OID_COLUMNS_QUERY: Final = """with recursive parts(name, type) as (
+        select attname::text, atttypid from pg_attribute where attrelid = to_regclass($1) and attnum > 0
+        union select name, part from parts join pg_type on oid = type, unnest(array[typbasetype, typelem]
+            || array(select atttypid from pg_attribute where attrelid = typrelid and attnum > 0)) part)
+    select name from parts where type = 'oid'::regtype"""
 _RELATIONS: Final = "pg_class c join pg_namespace n on n.oid = relnamespace"
 
 
@@ -162,6 +178,7 @@ class Postgresql(Server):
         self.display_name = strip_password(url)
         self.is_citus = False
         self._url = url
+        self._statement_names: dict[str, str] = {}
         try:
             self._connection = self._open_connection()
         except (psycopg.Error, ValueError) as error:
@@ -169,8 +186,10 @@ class Postgresql(Server):
             raise DatabaseError(f"{self.display_name}: {redact(' '.join(str(error).split()), url)}") from None
         try:
             with self._translate_errors():
-                query = "select pg_catalog.current_schemas(false) p"
-                ((self.search_path,),) = self._connection.execute(query).fetchall()
+                query = "select pg_catalog.current_schemas(false) p, pg_catalog.pg_backend_pid() i"
+                ((self.search_path, process_id),) = self._connection.execute(query).fetchall()
+            # A pooler such as PgBouncer announces a process ID of its own.
+            self._is_pooled = process_id != self._connection.info.backend_pid
             ((probe, self.is_citus),) = self.execute(_SERVER_PROBE_QUERY)
             if self.is_citus:
                 self.refresh()
@@ -216,6 +235,25 @@ class Postgresql(Server):
             cursor.execute(query.encode(), parameters)
             return [] if cursor.description is None else cursor.fetchall()
 
+    def _execute_prepared(self, query: str, parameters: Sequence[Any]) -> list[Any]:
+        """Execute a catalog query that runs for each table, and takes longer to plan than a small table to scan."""
+        if self._is_pooled:  # The next transaction may run in another session.
+            return self.execute(query, parameters)
+        # The statements that psycopg prepares itself are discarded at each rollback.
+        if query not in self._statement_names:
+            name = f"tablediff_{secrets.token_hex(8)}"
+            self._execute_script(f"prepare {name} as {query}")
+            self._statement_names[query] = name
+        arguments = ", ".join(psycopg.sql.quote(value, self._connection) for value in parameters)
+        cursor = self._execute_script(f"""set local plan_cache_mode = force_generic_plan;
+            execute {self._statement_names[query]}({arguments}); set local plan_cache_mode = auto""")
+        cursor.nextset()
+        return cursor.fetchall()
+
+    def _execute_script(self, statements: str) -> psycopg.Cursor:
+        with self._open_cursor():
+            return self._connection.execute(statements.encode())
+
     def execute_write(self, statement: str, parameters: Sequence[Any]) -> int:
         """Execute a statement and return the number of rows that it affected."""
         with self._open_cursor() as cursor:
@@ -255,6 +293,46 @@ class Postgresql(Server):
         with suppress(psycopg.Error):
             self._connection.cancel_safe(timeout=CONNECT_TIMEOUT_SECONDS)
 
+    def disconnect(self) -> None:
+        """Shut down the sockets."""
+        for connection in filter(None, (self._connection, self.__dict__.get("_monitor_connection"))):
+            with suppress(psycopg.Error):
+                shut_down_socket(connection.fileno())
+
+    @property
+    def user_path_setting(self) -> str:
+        """The setting that resolves names as the user's own session does, except that built-in ones come first."""
+        return f"search_path = {', '.join(map(self.quote, ('pg_catalog', *self.search_path, 'pg_temp')))}"
+
+    @contextmanager
+    def use_user_settings(self) -> Iterator[None]:
+        """Restore the session's own search path, time zone and input formats during the block.
+
+        Raises:
+            TableRejectedError: With that search path, our queries could call a function of a less privileged role.
+        """
+        if Risk.OWNER_CODE not in self.allowed_risks and (rows := self.execute(OVERLOAD_QUERY, (self.search_path,))):
+            ((name, role),) = rows
+            raise TableRejectedError(
+                f"--where uses your search path in {self.display_name}, where {name} of the role {role} could replace a"
+                f" built-in; connect as {role}, or use --allow {Risk.OWNER_CODE} if you trust that role"
+            )
+        self._set_locally([self.user_path_setting, *(f"{name} to default" for name in _USER_SETTING_NAMES)])
+        try:
+            yield
+        finally:
+            if self._connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS:
+                self._set_locally(_COMMON_SETTINGS)
+
+    def _set_locally(self, settings: Sequence[str]) -> None:
+        self._execute_script("; ".join(f"set local {setting}" for setting in settings))
+
+    def fetch_address(self) -> str:
+        """Return the host, the port, and the name and the oid of the database."""
+        info = self._connection.info
+        ((oid,),) = self.execute("select oid from pg_database where datname = current_database()")
+        return f"{info.host}:{info.port}/{info.dbname} (oid {oid})"
+
     def close(self) -> None:
         """Close the connections."""
         # A pool discards a server connection that is returned inside a transaction. An interrupted stream may still
@@ -288,9 +366,9 @@ class Postgresql(Server):
         return None
 
     def list_tables(self, schema: str | None) -> list[TableName]:
-        """Return the tables of ``schema``. A partition is omitted if its parent is listed."""
+        """Return the tables of ``schema``, by precedence. A partition is omitted if its parent is listed."""
         schemas = self.search_path if schema is None else [schema]
-        query = f"""select distinct on (relname) nspname::text, relname::text from {_RELATIONS}
+        query = f"""select nspname::text, relname::text from {_RELATIONS}
             where relkind in ('r', 'p', 'f', 'm') and relispopulated and nspname = any ($1::text[])
                 and nspname <> 'pg_catalog' and not (relispartition and exists (
                     select from pg_class p where p.oid = pg_partition_root(c.oid) and p.relnamespace = n.oid))
@@ -298,10 +376,10 @@ class Postgresql(Server):
         return [TableName(*row) for row in self.execute(query, (schemas,))]
 
     def search_tables(self, schema: str | None, name: str) -> list[TableName]:
-        """Return the tables and views that are called ``name`` regardless of case."""
+        """Return the tables and views that are called ``name`` apart from case and underscores."""
         query = f"""select nspname::text s, relname::text t from {_RELATIONS} where relkind in ('r', 'p', 'f', 'm', 'v')
-                and lower(relname::text collate "default") = lower($1) and (nspname = any ($2::text[])
-                    or lower(nspname::text collate "default") = lower($3))
+                and replace(lower(relname::text collate "default"), '_', '') = replace(lower($1), '_', '')
+                and (nspname = any ($2::text[]) or lower(nspname::text collate "default") = lower($3))
             order by array_position($2::text[], nspname::text)"""
         return [TableName(*row) for row in self.execute(query, (name, [] if schema else self.search_path, schema))]
 
@@ -319,16 +397,20 @@ class Postgresql(Server):
             TableRejectedError: The table does not exist, or using it would run code that another role controls.
         """
         sql_name = f"{self.quote(name.schema)}.{self.quote(name.name)}"
-        rows = self.execute(_DESCRIBE_QUERY, (sql_name,))
+        rows = self._execute_prepared(_DESCRIBE_QUERY, (sql_name,))
         if not rows:
             raise TableRejectedError(f"table {name} does not exist in {self.display_name}")
         self.reject_owner_code(name, sql_name, is_writing=False)
-        relkind, has_children, columns, keys = rows[0][0]
+        relkind, has_children, definitions, keys = rows[0][0]
+        columns = [_create_column(*definition) for definition in definitions or ()]
+        if any(column.kind is Kind.NATIVE for column in columns):
+            references = {column for (column,) in self.execute(_OID_COLUMNS_QUERY, (sql_name,))}
+            columns = [replace(column, is_reference=column.name in references) for column in columns]
         return Table(
             name=name,
             engine=self.engine,
             sql_name=sql_name,
-            columns=tuple(_create_column(*column) for column in columns or ()),
+            columns=tuple(columns),
             # A unique index does not cover the rows of inheriting tables, which are read too.
             keys=() if has_children else tuple(map(tuple, keys or ())),
             unwritable_reason="has child tables" if has_children else _UNWRITABLE_REASON_BY_RELKIND.get(relkind),
@@ -342,7 +424,7 @@ class Postgresql(Server):
         """
         if Risk.OWNER_CODE in self.allowed_risks:
             return
-        if finding := find_owner_code(self.execute, sql_name, is_writing=is_writing, **usage):
+        if finding := find_owner_code(self._execute_prepared, sql_name, is_writing=is_writing, **usage):
             subject, role = finding
             raise TableRejectedError(
                 f"{'writing' if is_writing else 'reading'} {name} in {self.display_name} would run {subject} with your"
@@ -363,10 +445,9 @@ class Postgresql(Server):
             declare total text; digests text;
             begin
                 select concat(coalesce(sum(n), 0), ' ', coalesce(bit_xor(h), 0)),
-                    string_agg(encode(substr(int8send(coalesce(h, 0)), {first_byte}), 'hex'), '' order by part)
-                into total, digests
-                from generate_series(0, {SEGMENTS - 1}) part
-                left join ({self.build_segments_query(selection, layout)}) r using (part);
+                    string_agg(repeat('00', gap::int) || encode(substr(int8send(h), {first_byte}), 'hex'), ''
+                        order by part)
+                into total, digests from ({self.build_segments_query(selection, layout)}) r;
                 perform set_config('tablediff.total', total, true), set_config('tablediff.digests', digests, true);
             end {tag}""")
         ((total,),) = self.execute("select current_setting('tablediff.total') t")
@@ -385,7 +466,7 @@ class Postgresql(Server):
         packed_sql = "substr(int8send(n), 7) || int8send(h) || int8send(k) || substr(int8send(g), 4, 2)"
         ((row_count, cells),) = self.execute(f"""
             select coalesce(sum(n), 0)::bigint / {SUBTABLES},
-                string_agg(coalesce({packed_sql}, '\\x{"00" * CELL_DTYPE.itemsize}'), '' order by place)
+                string_agg(coalesce({packed_sql}, decode('{"00" * CELL_DTYPE.itemsize}', 'hex')), '' order by place)
             from generate_series(0, {SUBTABLES * size - 1}) place
             left join ({self.build_iblt_query(selection, layout, segments, size)}) c using (place)""")
         return row_count, Iblt.unpack(cells)
@@ -398,6 +479,17 @@ class Postgresql(Server):
     def render_key(self, selection: Selection) -> str:
         """Return SQL for a row's key as a ``bigint``."""
         return super().render_key(selection) + ("::bigint" if selection.has_integer_key else "")
+
+    def render_key_literal(self, field: Field, value: object) -> str | None:
+        """Return a literal with the type of its column. A type such as an enum would reject some texts."""
+        column, literal = get_details(field.column), super().render_key_literal(field, value)
+        if field.kind is Kind.BYTES and isinstance(value, bytes):
+            return f"decode('{value.hex()}', 'hex')"
+        if literal is None or column.type_schema or column.type in ("bool", "name", "xml", "inet", "cidr", "macaddr"):
+            return None
+        if not literal.isascii() and self._connection.info.parameter_status("server_encoding") != "UTF8":
+            return None
+        return literal if field.kind is Kind.NUMBER else f"{literal}::{column.type}"
 
     def render_concat(self, *texts: str) -> str:
         """Return SQL that concatenates strings. The columns' collations may conflict, so each is replaced."""
@@ -419,7 +511,7 @@ class Postgresql(Server):
         if column.kind is Kind.LIST and field.kind is Kind.JSON:
             # JSON cannot express a lower bound other than 1, so such an array keeps its text, like [0:1]={1,2}.
             array = name if column.type_schema is None else f"({text})::text[]"
-            return f"case when array_dims({name}) ~ '\\[(?!1:)' then {text} else to_jsonb({array})::text end"
+            return f"case when array_dims({name}) ~ '[[](?!1:)' then {text} else to_jsonb({array})::text end"
         return text
 
     def render_text(self, field: Field) -> str:
@@ -466,8 +558,6 @@ class Postgresql(Server):
                 raise ReadInterruptedError(message) from error
             if cause := _CAUSE_BY_SQLSTATE.get(state) or _CAUSE_BY_SQLSTATE.get(state[:2]):
                 raise UnwritableRowsError(reason, cause, database=self.display_name) from error
-            if state in ("42P01", "42883", "42704"):
-                message += "; tables, functions and types outside pg_catalog must be schema-qualified"
             raise DatabaseError(message) from error
 
 

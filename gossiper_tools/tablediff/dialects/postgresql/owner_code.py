@@ -65,9 +65,16 @@ with recursive attached(kind, id, tree) as not materialized (
     union all select 'the function ' || p.oid::regproc::text, owner from calls join pg_proc p on p.oid = function
         where provolatile = 'v' and proname not in ('random', 'clock_timestamp', 'gen_random_uuid', 'nextval')
             or proname ~ '_to_xml|^(domain|record|array|range|multirange)_(in|recv)$|^pg_input_'
-    union all select 'a remote query', owner from owned join pg_class on kind = 'r' and oid = id where relkind = 'f'
+    union all select 'a remote query', owner from owned join pg_foreign_table on kind = 'r' and ftrelid = id
 )
 select subject s, role::regrole::text r from findings where not pg_has_role(role, current_user, 'member') limit 1"""
+#: A function or operator in the schemas ``$1`` that an untrusted role owns, and that could replace a built-in one.
+OVERLOAD_QUERY: Final = """with named(name, schema, owner) as not materialized (
+        select proname, pronamespace, proowner from pg_proc
+        union all select oprname, oprnamespace, oprowner from pg_operator)
+    select nspname || '.' || name n, owner::regrole::text r from named join pg_namespace on oid = schema
+    where nspname = any ($1::text[]) and not pg_has_role(owner, current_user, 'member')
+        and name in (select name from named where schema = 'pg_catalog'::regnamespace) limit 1"""
 
 
 def find_owner_code(

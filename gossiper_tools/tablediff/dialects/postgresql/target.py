@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from gossiper_tools.tablediff.capacity import CAPACITY_SQL, Capacity
 from gossiper_tools.tablediff.dialects.postgresql.database import FORMAT_SETTINGS, Postgresql, get_details
 from gossiper_tools.tablediff.dialects.target import (
     Action,
@@ -100,13 +101,14 @@ class _PostgresqlTarget(Target):
                 " can be compared or be the --source, but not be written"
             )
         self._inspect_triggers()
-        self._server.reject_owner_code(
-            self.table.name,
-            self.table.sql_name,
-            is_writing=True,
-            fires_triggers=self._fires_triggers,
-            uses_defaults=bool(self.kept_fields) and Risk.PARTIAL_ROWS in self.database.allowed_risks,
-        )
+        if not self.is_reader:
+            self._server.reject_owner_code(
+                self.table.name,
+                self.table.sql_name,
+                is_writing=True,
+                fires_triggers=self._fires_triggers,
+                uses_defaults=bool(self.kept_fields) and Risk.PARTIAL_ROWS in self.database.allowed_risks,
+            )
         self._deferrable_keys: set[str] = set()
         for side, foreign_keys in (("conrelid", self.outgoing), ("confrelid", self.incoming)):
             for child, columns, parent, parent_columns, *flags, deferrable_name in self._query(
@@ -119,12 +121,24 @@ class _PostgresqlTarget(Target):
         self._inspect_sequences()
         self._inspect_replication()
 
+    def can_write(self) -> bool:
+        query = """select has_any_column_privilege($1::regclass, 'insert, update')
+            or has_table_privilege($1::regclass, 'delete')"""
+        return bool(self._query(query)[0][0])
+
+    def fetch_capacities(self) -> dict[str, Capacity]:
+        query = f"""select column_name::text, {CAPACITY_SQL} from information_schema.columns
+            where table_schema = $1 and table_name = $2"""
+        rows = self.database.execute(query, (self.table.name.schema, self.table.name.name))
+        return {name: Capacity(*limits) for name, *limits in rows}
+
     def _query(self, query: str) -> Sequence[Any]:
         return self.database.execute(query, (self.table.sql_name,))
 
     def _inspect_triggers(self) -> None:
         try:
-            self.database.execute("set local session_replication_role = replica")
+            if not self.is_reader:
+                self.database.execute("set local session_replication_role = replica")
         except ConnectionLostError:
             raise
         except DatabaseError:
@@ -164,8 +178,7 @@ class _PostgresqlTarget(Target):
         if is_enforcing and is_joint and self._deferrable_keys:
             statements.append(f"set constraints {', '.join(sorted(self._deferrable_keys))} deferred")
         if self._fires_triggers:  # The functions of triggers rely on the search path.
-            schemas = ("pg_catalog", *self._server.search_path, "pg_temp")
-            statements.append(f"set local search_path = {', '.join(map(self.database.quote, schemas))}")
+            statements.append(f"set local {self._server.user_path_setting}")
         return statements
 
     def render_teardown(self) -> list[str]:
@@ -258,6 +271,8 @@ class _PostgresqlTarget(Target):
             for column, name, *definition in self._query(_SEQUENCES_QUERY)
             if (index := index_by_name.get(column)) is not None and self.selection.fields[index].kind is Kind.NUMBER
         ]
+        if self.is_reader:
+            self._sequences = [sequence for sequence in self._sequences if self._can_read_sequence(sequence[1])]
         self.sequence_positions = {name: None for _, name, _, _ in self._sequences}
 
     def render_sequence_updates(self, action: Action, rows: Iterable[Row]) -> list[str]:
@@ -287,7 +302,7 @@ class _PostgresqlTarget(Target):
                 )
             if position is None:
                 continue
-            if not can_update:
+            if not can_update and not self.is_reader:
                 raise TableRejectedError(
                     f"the sequence {name} would generate the repaired value {position} again, and this user may not"
                     f" advance it; grant the privilege with: grant update on sequence {name} to USER"
@@ -299,8 +314,11 @@ class _PostgresqlTarget(Target):
             statements.append(f"select setval({sequence}, {extreme}({position}, pg_sequence_last_value({sequence})))")
         return statements
 
+    def _can_read_sequence(self, name: str) -> bool:
+        return bool(self.database.execute("select has_sequence_privilege($1, 'select, usage')", (name,))[0][0])
+
     def _fetch_sequence(self, name: str, start: int, step: int, limit: int) -> tuple[SequenceState, bool]:
-        if not self.database.execute("select has_sequence_privilege($1, 'select, usage')", (name,))[0][0]:
+        if not self._can_read_sequence(name):
             raise TableRejectedError(
                 f"this user may not read the sequence {name}, which could generate a repaired value again; grant the"
                 f" privileges with: grant usage, update on sequence {name} to USER"

@@ -23,7 +23,7 @@ from urllib.parse import quote as url_quote
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from gossiper_tools.tablediff.dialects.base import INLINE_BYTES_MAX, Database, batch_keys
+from gossiper_tools.tablediff.dialects.base import INLINE_BYTES_MAX, Database, batch_keys, quote_plain_text
 from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SEGMENTS, SegmentLayout
 from gossiper_tools.tablediff.errors import (
     Cause,
@@ -33,7 +33,7 @@ from gossiper_tools.tablediff.errors import (
     UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import U64, Elements, Iblt
-from gossiper_tools.tablediff.names import TableName
+from gossiper_tools.tablediff.names import TableName, fold_name
 from gossiper_tools.tablediff.schema import VARIABLE_LENGTH_KINDS, Column, Field, Kind, Selection, Table
 from gossiper_tools.tablediff.spool import RawRow
 from gossiper_tools.tablediff.urls import strip_password
@@ -80,7 +80,7 @@ class Sqlite(Database):
     def __init__(self, path: Path, display_name: str, *, writable: bool) -> None:
         self.display_name = display_name
         self.uri = f"file:{url_quote(bytes(path.absolute()))}"
-        status = path.stat()
+        self._path, status = path.resolve(), path.stat()
         self._file_id = (status.st_dev, status.st_ino)
         self._segment_digests = b""
         self._connection = self._open_connection("rw" if writable else "ro")
@@ -169,6 +169,10 @@ class Sqlite(Database):
                 with suppress(sqlite3.ProgrammingError):
                     connection.interrupt()
 
+    def fetch_address(self) -> str:
+        """Return the real path of the file."""
+        return self._path.as_uri()
+
     def close(self) -> None:
         """Close the file."""
         self.close_streams()
@@ -181,12 +185,12 @@ class Sqlite(Database):
         return [TableName("main", name) for (name,) in self.execute(query)] if schema in (None, "main") else []
 
     def search_tables(self, schema: str | None, name: str) -> list[TableName]:
-        """Return the tables and views that are called ``name`` regardless of case."""
+        """Return the tables and views that are called ``name`` apart from case and underscores."""
         rows = self.execute("select name from sqlite_schema where type in ('table', 'view')")
         return [
             TableName("main", table)
             for (table,) in rows
-            if table.casefold() == name.casefold() and schema in (None, "main")
+            if fold_name(table) == fold_name(name) and schema in (None, "main")
         ]
 
     def locate(self, table: Table) -> tuple[Hashable, Hashable]:
@@ -277,8 +281,21 @@ class Sqlite(Database):
 
     def read_rows_by_key(self, selection: Selection, fields: Sequence[Field], keys: U64) -> Iterator[RawRow]:
         """Return the key, the digest and the ``fields`` of each selected row in one batch of ``keys``."""
-        condition = self.render_integer_key_filter(selection, keys) if selection.has_integer_key else None
+        render_filter = self.render_integer_key_filter if selection.has_integer_key else self.render_index_filter
+        condition = render_filter(selection, keys)
         return self._hash_rows(selection, self._select(selection, fields, condition), set(keys.tolist()).__contains__)
+
+    def read_keys(self, selection: Selection, layout: SegmentLayout, segments: Sequence[int]) -> Iterator[RawRow]:
+        """Return the key, the digest and the key fields of each selected row in ``segments``."""
+        return self._read_segment_rows(selection, selection.key, layout, segments)
+
+    def render_key_literal(self, field: Field, value: object) -> str | None:
+        """Return a literal for a value that has only one stored form."""
+        if field.kind not in (Kind.DYNAMIC, Kind.TEXT, Kind.BYTES):
+            return None
+        if isinstance(value, bytes):
+            return f"x'{value.hex()}'"
+        return str(value) if isinstance(value, int) else quote_plain_text(value)
 
     def _select(
         self, selection: Selection, fields: Sequence[Field], condition: str | None, parameters: Sequence[Any] = ()
@@ -318,13 +335,18 @@ class Sqlite(Database):
     def _read_segments(
         self, selection: Selection, layout: SegmentLayout, segments: Sequence[int]
     ) -> Iterator[Elements]:
+        return _collect_elements(self._read_segment_rows(selection, (), layout, segments))
+
+    def _read_segment_rows(
+        self, selection: Selection, fields: Sequence[Field], layout: SegmentLayout, segments: Sequence[int]
+    ) -> Iterator[RawRow]:
         wanted, first_key, width = set(segments), layout.first_key, layout.width
 
         def is_wanted(key: int) -> bool:
             return ((key - first_key) % 2**64 // width if width else key % SEGMENTS) in wanted
 
-        rows = self._select(selection, (), self.render_range_filter(selection, layout, segments))
-        return _collect_elements(self._hash_rows(selection, rows, is_wanted if len(wanted) < SEGMENTS else None))
+        rows = self._select(selection, fields, self.render_range_filter(selection, layout, segments))
+        return self._hash_rows(selection, rows, is_wanted if len(wanted) < SEGMENTS else None)
 
     def scan(self, selection: Selection, layout: SegmentLayout) -> tuple[int, int]:
         """Return the number of selected rows and the XOR of their digests."""

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any, Final
 
+from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.sqlite.database import Sqlite
 from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest, quote_value
 from gossiper_tools.tablediff.errors import DatabaseError, ReadInterruptedError, Risk, TableRejectedError
@@ -76,6 +77,10 @@ class _SqliteTarget(Target):
         self._index_triggers = self._find_index_triggers()
         self._suspended_triggers = self._list_suspended_triggers()
         self.note_suspended_triggers([trigger for trigger, _ in self._suspended_triggers])
+
+    def fetch_capacities(self) -> dict[str, Capacity]:
+        rows = self.database.execute('select name, "notnull" from pragma_table_xinfo(?)', (self.table.name.name,))
+        return {name: Capacity(is_nullable=not is_required) for name, is_required in rows}
 
     def _find_index_triggers(self) -> set[str]:
         """Return the triggers that write to a virtual table, and must therefore fire."""

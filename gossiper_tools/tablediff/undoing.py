@@ -1,0 +1,113 @@
+"""Undoes a repair. An undo is a repair whose source is the undo file, so it has the same guarantees."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from gossiper_tools.tablediff.connections import ConnectionPool
+from gossiper_tools.tablediff.dialects.base import Database
+from gossiper_tools.tablediff.dialects.target import WriteRequest
+from gossiper_tools.tablediff.difference import TableDifference
+from gossiper_tools.tablediff.errors import Rejection, TableRejectedError, TablesError
+from gossiper_tools.tablediff.iblt import U64, Elements
+from gossiper_tools.tablediff.jobs import TableJob
+from gossiper_tools.tablediff.runs import Run, TableRepair
+from gossiper_tools.tablediff.spool import RowSpool
+from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile, list_columns
+
+#: The number of entries that are compared with the table at a time, which bounds the memory.
+_ENTRIES_PER_LOOKUP: Final = 300_000
+_CHANGED_SINCE: Final = Rejection("it has changed since the repair")
+
+
+def undo(url: str, undo_file: str | os.PathLike[str], *, allow: Collection[str] = ()) -> list[TableRepair]:
+    """Restore the rows that a repair has written, even if it was interrupted. This can be repeated.
+
+    Args:
+        url: The URL of the database that was repaired. Only the credentials and options may differ from the repair's.
+        undo_file: The file that the repair has written.
+        allow: The risks to accept, in addition to those that the repair has accepted.
+
+    Returns:
+        One result per table. A row that has changed since the repair, or that would violate a constraint, is left as it
+        is and counts as ``remaining``.
+
+    Raises:
+        DatabaseError: The database is unreachable. Notes on the exception say how many rows were restored before.
+        TablesError: The file is damaged, or belongs to another database.
+    """
+    return UndoRun().execute(url, Path(undo_file), allow)
+
+
+class _UndoJob(TableJob):
+    """The restoration of one table."""
+
+    def __init__(self, database: Database, file: UndoFile, table_id: int, saved: SavedTable) -> None:
+        super().__init__(str(saved.table_name), database, database)
+        self._file, self._table_id, self._saved = file, table_id, saved
+        self._changed_keys: list[int] = []
+
+    def compare(self) -> None:
+        """Find the rows that are not in their original state, or raise :class:`TableRejectedError`."""
+        table = self.database.describe(self._saved.table_name)
+        if list_columns(table) != self._saved.columns:
+            raise TableRejectedError("its columns have been altered since the repair")
+        self.selection = self._saved.select_stored_columns(table)
+        self.database.check_key(self.selection)
+        self._changed_keys, differences = [], []
+        all_entries = self._file.read_digests(self._table_id)
+        while entries := dict(islice(all_entries, _ENTRIES_PER_LOOKUP)):
+            keys = np.array(list(entries), np.uint64)
+            current = self.database.fetch_elements_by_key(self.selection, keys).sort_by_key()
+            digests = current.get_digests(keys)
+            self._changed_keys += [key for key, known in entries.items() if digests.get(key) not in known]
+            original = Elements.from_pairs((known[0], key) for key, known in entries.items() if known[0] is not None)
+            differences.append(TableDifference.from_elements(original, current))
+        self.record_comparison(TableDifference.union(differences), TableDifference.union([]))
+
+    def fetch_source_rows(self, keys: U64) -> RowSpool:
+        parsers = [self.database.make_parser(field) for field in self.selection.fields]
+        return RowSpool(self._file.read_original_rows(self._table_id, keys.tolist()), parsers)
+
+    def list_exclusions(self) -> dict[int, Rejection]:
+        return dict.fromkeys(self._changed_keys, _CHANGED_SINCE)
+
+    def create_request(self) -> WriteRequest:
+        return WriteRequest(self.database, self.selection, self.database, self.selection, is_dry_run=False)
+
+
+class UndoRun(Run[_UndoJob]):
+    """One undo. Its results remain available if it is interrupted."""
+
+    def execute(self, url: str, path: Path, allow: Collection[str]) -> list[TableRepair]:
+        """Perform the undo, with the arguments, results and errors of :func:`undo`."""
+        file = UndoFile(path)
+        with (
+            self.note_partial_results(),
+            file.open() as (address, risks),
+            ConnectionPool((url, url), allow=[*allow, *risks], writable=0) as pool,
+            pool.acquire(has_deadline=False) as connections,
+        ):
+            database = connections.databases[0]
+            connections.refresh()
+            # The source has exactly the rows that the repair wrote, so an undo there would go through.
+            if (actual := database.fetch_address()) != address:
+                raise TablesError(f"nothing was written: {path} belongs to {address}, and not to {actual}")
+            self.jobs = [_UndoJob(database, file, *entry) for entry in file.list_tables().items()]
+            self.compare(self.jobs)
+            self.write(None)
+            return self.build_results()
+
+    def compare(self, jobs: Sequence[_UndoJob]) -> None:
+        """Compare the tables of ``jobs`` with the file."""
+        self.progress.start_step("comparing tables", len(jobs))
+        for job in jobs:
+            with job.catch_errors():
+                job.compare()
+            self.progress.completed += 1

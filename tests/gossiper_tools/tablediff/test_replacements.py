@@ -1,0 +1,123 @@
+"""Tests of keys that do not survive the copy, of references, and of users and servers that need special care."""
+
+from __future__ import annotations
+
+import io
+from typing import Any, Final
+
+import pytest
+from sql_servers import NewDatabase, run_sql, running_mariadb
+
+from gossiper_tools.tablediff import TableRejectedError, compare, repair, repair_schema, undo
+
+P, M, S = KINDS = ("postgresql", "mariadb", "sqlite")
+OPTIONS: Final[dict[str, Any]] = {"source": "A", "lag_seconds": 0}
+SHOP: Final = (
+    "create table users (id integer primary key, email varchar(9) not null unique)",
+    "create table orders (id integer primary key, owner integer, foreign key (owner) references users (id))",
+)
+OWNERS: Final = "select orders.id, email from orders join users on users.id = owner order by 1"
+
+
+@pytest.mark.parametrize(
+    ("kind", "type_", "exact", "stored"),
+    [
+        (M, "datetime", "'2026-01-01 00:00:00.25'", "'2026-01-01'"),
+        (P, "timestamp(0)", "'2026-01-01 00:00:00.25'", "'2026-01-01'"),
+        (M, "binary(2)", "x'61'", "x'6100'"),
+        *((kind, "decimal(3, 1)", "1.21", "1.2") for kind in (P, M)),
+        *((kind, "decimal(3, 1)", "100", "99.9") for kind in (P, M)),
+        *((kind, "varchar(2)", "'abc'", "'ab'") for kind in (P, M)),
+        *((kind, "char(3)", "'a '", "'a'") for kind in (P, M)),
+        *((kind, "smallint", "32768", "32767") for kind in (P, M)),
+        *((kind, "float4", "0.50000000001", "0.5") for kind in (P, M)),
+    ],
+)
+def test_row_stays_if_its_replacement_does_not_fit(
+    new_database: NewDatabase, kind: str, type_: str, exact: str, stored: str
+) -> None:
+    a = new_database(S, "create table t (id primary key)", f"insert into t values ({exact})")
+    b = new_database(kind, f"create table t (id {type_} primary key)", f"insert into t values ({stored})")
+    for apply in (False, True):
+        result = repair(a, b, table="t", apply=apply, **OPTIONS)
+        assert (result.inserted, result.deleted, len(result.unrepaired_rows)) == (0, 0, 2)
+    assert len(run_sql(b, "select * from t")) == 1
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_deletion_that_makes_room_is_rolled_back_with_its_replacement(new_database: NewDatabase, kind: str) -> None:
+    schema = "create table t (id int primary key, code int unique, boss int, foreign key (boss) references t (id))"
+    a = new_database(S, schema, "insert into t values (2, 7, 99)")
+    b = new_database(kind, schema, "insert into t values (1, 7, null)")
+    for apply in (False, True):
+        assert repair(a, b, table="t", apply=apply, **OPTIONS).deleted == 0
+    run_sql(a, "update t set boss = null")
+    assert repair(a, b, table="t", apply=True, **OPTIONS).completed
+
+
+def test_key_is_not_inserted_beside_one_that_its_collation_equates(new_database: NewDatabase) -> None:
+    schema = "create table t (id text collate nocase)"
+    a, b = (new_database(S, schema, f"insert into t values ('{name}')") for name in ("Ann", "ann"))
+    assert repair(a, b, table="t", key=["id"], apply=True, delete=False, **OPTIONS).inserted == 0
+    assert repair(a, b, table="t", key=["id"], apply=True, **OPTIONS).completed
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("users", ["(3, 'ann')", "(3, 'ann'), (4, 'bob')", "(3, 'eve'), (4, 'bob')"])
+def test_child_does_not_pass_to_another_parent(new_database: NewDatabase, kind: str, users: str) -> None:
+    a = new_database(kind, *SHOP, f"insert into users values {users}")
+    b = new_database(kind, *SHOP, "insert into users values (3, 'bob'), (4, 'eve')", "insert into orders values (1, 3)")
+    assert not repair(a, b, table="users", key=["email"], apply=True, **OPTIONS).completed
+    assert run_sql(b, OWNERS) == [(1, "bob")]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_child_is_written_only_once_its_reference_means_its_parent(new_database: NewDatabase, kind: str) -> None:
+    a = new_database(kind, *SHOP, "insert into users values (3, 'ann')", "insert into orders values (1, 3)")
+    b = new_database(kind, *SHOP, "insert into users values (3, 'bob')")
+    for options in ({"delete": False}, {"exclude_columns": ["users.id"]}):
+        repair_schema(a, b, key=["users.email"], apply=True, **(OPTIONS | options))
+        assert run_sql(b, OWNERS) == []
+    assert all(result.completed for result in repair_schema(a, b, key=["users.email"], apply=True, **OPTIONS))
+    assert run_sql(b, OWNERS) == [(1, "ann")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("type_", ["oid", "oid[]", "lo", "lo[]", "attachment"])
+def test_large_object_is_not_taken_for_a_value(new_database: NewDatabase, type_: str) -> None:
+    types = ("create domain lo as oid", "create type attachment as (name text, body lo)")
+    url = new_database(P, *types, f"create table t (id int primary key, body {type_})")
+    with pytest.raises(TableRejectedError, match="large object"):
+        compare(url, url, table="t")
+    assert compare(url, url, table="t", exclude_columns=["body"]).equal
+
+
+@pytest.mark.parametrize("kind", [P, M])
+def test_user_who_may_only_read_gets_the_plan(new_database: NewDatabase, kind: str) -> None:
+    schema = "create table t (id serial primary key)"
+    a, b = (new_database(kind, schema, f"insert into t values ({number})") for number in (5, 6))
+    ((name,),) = run_sql(b, "select current_schema()" if kind == P else "select database()")
+    if kind == P:
+        run_sql(
+            b, "create trigger x before update on t for each row execute function suppress_redundant_updates_trigger()"
+        )
+        run_sql(b, f"create user {name}", f"grant usage on schema {name} to {name}", f"grant select on t to {name}")
+    else:
+        run_sql(b, f"create user {name}@localhost", f"grant select on t to {name}@localhost")
+    result = repair(a, b.replace("postgres@", f"{name}@").replace("root@", f"{name}@"), table="t", **OPTIONS)
+    assert (result.inserted, result.deleted) == (1, 1)
+    assert "privileges" in result.notes[0]
+
+
+@pytest.mark.slow
+def test_replica_gets_no_transaction_of_its_own(new_database: NewDatabase) -> None:
+    schema = "create table t (id int primary key)"
+    a = new_database(S, schema, "insert into t values (1)")
+    with running_mariadb("--log-bin=binary", "--server-id=2") as server:
+        change = "change replication source to source_host" if server.is_mysql else "change master to master_host"
+        b = server.new_database(schema, f"{change} = '127.0.0.1'")
+        logs, options = run_sql(b, "show binary logs"), {"table": "t", "allow": ["replication"], **OPTIONS}
+        repair(a, b, sql=(script := io.StringIO()), **options)
+        assert repair(a, b, apply=True, undo_file="t.undo", **options).inserted == undo(b, "t.undo")[0].deleted == 1
+        run_sql(b, *(line for line in script.getvalue().splitlines() if not line.startswith("--")))
+        assert (run_sql(b, "select * from t"), run_sql(b, "show binary logs")) == ([(1,)], logs)
