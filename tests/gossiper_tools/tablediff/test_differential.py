@@ -16,12 +16,21 @@ from typing import Any, Final
 
 import pytest
 from differential import oracle
+from differential.column_types import MARIADB
 from differential.databases import AUDIT_TABLE, DRIVER_ERRORS, Database, Servers, list_triggers, open_databases
 from differential.generator import SOURCE, TARGET, Generator, Table, choose_engines
-from differential.oracle import Expectation, Snapshot, diff_rows, parse_key, take_snapshot
+from differential.oracle import (
+    Expectation,
+    Snapshot,
+    diff_rows,
+    diff_selected_rows,
+    parse_key,
+    select_keys,
+    take_snapshot,
+)
 from sql_servers import SqlServer
 
-from gossiper_tools.tablediff import TableRepair, compare, repair_schema
+from gossiper_tools.tablediff import TableRepair, compare, repair_schema, undo
 
 FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
@@ -64,17 +73,35 @@ class Trial:
                     lines.append(f"   {table.name}: {', '.join(f'{cell!r:.60}' for cell in row.stored.values())}")
         return "\n".join([*lines, *self.log])
 
+    def _build_selection_options(self, tables: list[Table]) -> dict[str, Any]:
+        key, column_map = [], {}
+        for table in tables:
+            prefix = f"{table.name}." if len(tables) > 1 else ""
+            key += [prefix + column.name for column in table.explicit_key]
+            for column in table.columns:
+                if column.name in self.example.mapped_names:
+                    column_map[prefix + column.name] = self.example.mapped_names[column.name]
+        return {"key": key or None, "column_map": column_map, "where": self.example.where}
+
+    def _get_table_argument(self, table: Table) -> str | tuple[str, str]:
+        mapped_name = self.example.mapped_names.get(table.name)
+        return (table.name, mapped_name) if mapped_name else table.name
+
     def repair(self, **options: Any) -> dict[Table, TableRepair]:
         example = self.example
         tables = {table.name: table for table in example.tables}
+        options |= self._build_selection_options(example.tables)
+        options |= {"delete": example.may_delete, "delete_percent_max": 100, "jobs": example.jobs}
         if example.lists_tables:
-            options["tables"] = list(tables)
-        elif any(table.has_triggers for table in example.tables):
-            options["exclude_tables"] = [AUDIT_TABLE]
+            options["tables"] = [self._get_table_argument(table) for table in example.tables]
+        else:
+            options["table_map"] = {a: b for a, b in example.mapped_names.items() if a in tables}
+            if any(table.has_triggers for table in example.tables):
+                options["exclude_tables"] = [AUDIT_TABLE]
         results = repair_schema(
             *self.urls, source="A" if example.source_is_first else "B", allow=example.allow, lag_seconds=0, **options
         )
-        self.log += [f"-- repair_schema({', '.join(options)})", *map(repr, results)]
+        self.log += [f"-- repair_schema({options})", *map(repr, results)]
         assert sorted(result.table for result in results) == sorted(tables)
         for result in results:
             is_rejected = oracle.is_rejected(example, tables[result.table])
@@ -85,8 +112,9 @@ class Trial:
         first, second = self.expected.source[table], self.expected.before[table]
         if not self.example.source_is_first:
             first, second = second, first
-        difference = diff_rows(first, second)
-        result = compare(*self.urls, table=table.name, rows_max=None, lag_seconds=0)
+        difference = diff_selected_rows(self.example, first, second)
+        options = self._build_selection_options([table])
+        result = compare(*self.urls, table=self._get_table_argument(table), rows_max=None, lag_seconds=0, **options)
         self.log.append(f"{result!r:.3000}")
         rows = {parse_key(table, dict(zip(result.key, row.key, strict=True))): row for row in result.rows}
         for key, column in product(first.keys() & second.keys(), table.columns):
@@ -99,9 +127,16 @@ class Trial:
         assert {key for key, row in rows.items() if row.second is None} == difference.only_first
         assert {key for key, row in rows.items() if row.first is None} == difference.only_second
         assert (result.only_first, result.changed, result.only_second) == difference.counts
-        assert (result.first_count, result.second_count, result.unsettled) == (len(first), len(second), 0)
+        counts = [len(select_keys(self.example, side)) for side in (first, second)]
+        assert (result.first_count, result.second_count, result.unsettled) == (*counts, 0)
         assert len(result.rows) == len(difference.keys)
-        assert result.equal == (not difference.keys)
+        assert result.outcome == self._predict_outcome(table, difference.keys)
+
+    def _predict_outcome(self, table: Table, differing_keys: set[oracle.Key]) -> str:
+        sides = (self.expected.source[table], self.expected.before[table])
+        if self.example.where and not any(select_keys(self.example, rows) for rows in sides):
+            return "undecided"
+        return "different" if differing_keys else "equal"
 
     def check_dry_run(self) -> str:
         """Check that a dry run changes nothing and plans the right changes, and return its SQL script."""
@@ -113,7 +148,8 @@ class Trial:
         for table, result in results.items():
             difference = self.expected.diff(table)
             if not result.error:
-                assert result.remaining == len(difference.keys), "the dry run miscounts the remaining rows"
+                remaining = diff_selected_rows(self.example, self.expected.source[table], self.expected.before[table])
+                assert result.remaining == len(remaining.keys), "the dry run miscounts the remaining rows"
                 self._check_notes(table, result)
             if self._must_script_complete(table):
                 assert (result.inserted, result.updated, result.deleted) == difference.counts, "the plan is incomplete"
@@ -129,21 +165,21 @@ class Trial:
                 raise
         after = self._check_target()
         for table in self.example.tables if must_complete else ():
-            assert not diff_rows(self.expected.source[table], after[table]).keys, "the script left rows that differ"
+            assert not diff_rows(self.expected.build_goal(table), after[table]).keys, "the script left differing rows"
 
-    def check_repair(self) -> None:
+    def check_repair(self, undo_file: Path) -> None:
         sequences = oracle.read_sequences(self.target)
-        results = self.repair(apply=True)
+        results = self.repair(apply=True, undo_file=undo_file)
         after = self._check_target()
         for table, result in results.items():
             written = diff_rows(after[table], self.expected.before[table])
-            remaining = diff_rows(self.expected.source[table], after[table]).keys
+            remaining = diff_selected_rows(self.example, self.expected.source[table], after[table]).keys
             assert (result.inserted, result.updated, result.deleted) == written.counts, "the written counts are wrong"
             if result.error:
                 assert not result.completed
                 continue
             assert result.remaining == len(remaining), "the remaining rows are miscounted"
-            assert result.completed == (not remaining)
+            assert result.outcome == self._predict_outcome(table, remaining)
             assert not remaining & self.expected.find_required_keys(table), f"rows were left: {result.unrepaired_rows}"
             self._check_unrepaired_rows(table, result, remaining)
             self._check_notes(table, result)
@@ -151,6 +187,26 @@ class Trial:
             keys = [row.stored[table.key[0].name] for row in after[table].values()]
             assert value > max(keys, default=0), f"the sequence of {table.name} will generate an existing key"
             assert value >= sequences[table], f"the sequence of {table.name} moved backwards"
+
+    def check_undo(self, undo_file: Path) -> None:
+        """Check that an undo restores the stored values exactly, and that a second undo writes nothing."""
+        example, before = self.example, self.expected.before
+        current = take_snapshot(self.target)
+        if not undo_file.exists():
+            oracle.assert_unchanged(before, current, "rows were written without an undo file")
+            return
+        allow = []
+        if example.is_restricted and self.target.engine == MARIADB and "hidden-references" not in example.allow:
+            allow.append("hidden-references")  # This user could insert rows without the risk, but cannot delete them.
+        for _ in range(2):
+            counts = [diff_rows(before[table], current[table]).counts for table in example.tables]
+            results = undo(self.target.url, undo_file, allow=allow)
+            self.log += ["-- undo", *map(repr, results)]
+            assert all(result.completed for result in results), f"the undo is incomplete: {results}"
+            current = self._check_target()
+            oracle.assert_unchanged(before, current, "the undo did not restore rows")
+            written = [(result.inserted, result.updated, result.deleted) for result in results]
+            assert sorted(filter(any, written)) == sorted(filter(any, counts)), "the undo's counts are wrong"
 
     def _must_script_complete(self, table: Table) -> bool:
         """Return True if single statements in foreign-key order suffice. A script cannot resolve swaps or cycles."""
@@ -165,6 +221,8 @@ class Trial:
         after = take_snapshot(self.target)
         for table, before in self.expected.before.items():
             oracle.assert_rows_are_old_or_copied(table, self.expected.source[table], before, after[table])
+            self.expected.assert_writes_are_permitted(table, after[table])
+            oracle.assert_children_keep_parents(table, self.expected.source, self.expected.before, after)
         oracle.assert_constraints_hold(self.target)
         if "triggers" not in self.example.allow:
             assert oracle.count_fired_triggers(self.target) == 0, "a trigger fired"
@@ -177,21 +235,35 @@ class Trial:
                 assert not counts[event] or name in " ".join(result.notes), "a suspended trigger is not named"
 
     def _check_unrepaired_rows(self, table: Table, result: TableRepair, remaining: set[oracle.Key]) -> None:
-        reasons = {parse_key(table, row.key): row.reason for row in result.unrepaired_rows}
+        reasons = {}
+        for row in result.unrepaired_rows:
+            texts = {each.name: row.key[self.example.get_name(each.name, TARGET)] for each in table.chosen_key}
+            reasons[parse_key(table, texts)] = row.reason
         assert len(reasons) == len(result.unrepaired_rows), "a row is reported twice"
         assert reasons.keys() <= remaining, "a repaired row is reported as unrepaired"
         assert len(reasons) >= min(len(remaining), UNREPAIRED_ROWS_MAX), "an unrepaired row is not reported"
         if not self.expected.has_independent_rows(table) or table.checked is not None:
             return
+        source, permitted = self.expected.source[table], self.expected.diff(table).keys
         for key, reason in reasons.items():
-            names = oracle.list_unstorable_columns(self.servers, table, self.expected.source[table][key])
-            assert any(name in reason for name in names), f"the reason names none of the columns {names}: {reason}"
+            if key not in source:
+                words = ["replace" if self.example.may_delete else "--no-delete"]
+            elif key not in permitted:
+                words = ["--where"]
+            else:
+                names = oracle.list_unstorable_columns(self.servers, table, source[key])
+                words = [self.example.get_name(name, TARGET) for name in names]
+            assert any(word in reason for word in words), f"the reason contains none of {words}: {reason}"
 
 
 @pytest.mark.parametrize("seed", SEEDS, ids=lambda seed: "-".join((*choose_engines(seed), str(seed))))
-def test_compare_and_repair_agree_with_the_oracle(servers: Servers, tmp_path: Path, seed: int) -> None:
+def test_compare_and_repair_agree_with_the_oracle(
+    servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     print(f"repeat with: TABLE_SEED={seed} TABLE_EXAMPLES=1 pytest {Path(__file__)}")  # noqa: T201 - shown on failure
     example = Generator(seed, servers.find_storable_values, is_mysql=servers.mariadb.is_mysql).generate()
+    if example.where:  # One of the databases has a DateStyle in which a condition is rejected.
+        monkeypatch.setenv("PGDATESTYLE", "ISO,DMY")
     with open_databases(servers, example, tmp_path) as (source, target):
         trial = Trial(servers, source, target)
         try:
@@ -201,7 +273,8 @@ def test_compare_and_repair_agree_with_the_oracle(servers: Servers, tmp_path: Pa
             if example.runs_script:
                 trial.check_script(script)
             else:
-                trial.check_repair()
+                trial.check_repair(tmp_path / "repair.undo")
+                trial.check_undo(tmp_path / "repair.undo")
             oracle.assert_unchanged(trial.expected.source, take_snapshot(source), "the source changed")
         finally:
             print(trial.describe())  # noqa: T201 - shown on failure

@@ -194,7 +194,10 @@ class Database:
             self.url = f"sqlite:///{path}"
         if example.is_restricted and self.engine != SQLITE:
             self.url = self.url.replace("//postgres@", f"//{_USER}@").replace("//root@", f"//{_USER}@")
-        self.quote: Final = self.session.quote
+
+    def quote(self, name: str) -> str:
+        """Return the quoted name that a table or column has in this database."""
+        return self.session.quote(self.example.get_name(name, self.side))
 
     def list_names(self, columns: Sequence[Column]) -> str:
         """Return the quoted names of `columns`, separated by commas."""
@@ -265,7 +268,7 @@ class Database:
 
     def find_sequence(self, table: Table) -> str:
         """Return the name of the PostgreSQL sequence that generates the key of `table`."""
-        arguments = (self.quote(table.name), table.key[0].name)
+        arguments = (self.quote(table.name), self.example.get_name(table.key[0].name, self.side))
         return str(self.session.run("select pg_get_serial_sequence(%s, %s)", arguments)[0][0])
 
     def run_script(self, script: str) -> None:
@@ -297,7 +300,9 @@ class Database:
 
     def _insert(self, table: Table, row: Row) -> None:
         columns = [column for column in table.columns if column.generated_from is None]
-        self.session.insert(table.name, [(each.name, each.types[self.side], row[each.name]) for each in columns])
+        get_name, side = self.example.get_name, self.side
+        cells = [(get_name(each.name, side), each.types[side], row[each.name]) for each in columns]
+        self.session.insert(get_name(table.name, side), cells)
 
     def _format_column(self, table: Table, column: Column) -> str:
         definition = f"{self.quote(column.name)} {column.types[self.side].sql}"

@@ -40,6 +40,14 @@ _COLUMN_NAMES: Final = (
 _REFERENTIAL_ACTIONS: Final = ("", "on delete cascade", "on delete cascade on update cascade", "on delete restrict")
 #: The size of the occasional large table, which needs several batches.
 _LARGE_ROW_COUNT: Final = 1200
+#: The column that all tables have if the example has a condition.
+FILTER_COLUMN: Final = "region"
+#: The SQL conditions, each with the values of `FILTER_COLUMN` that it selects.
+CONDITIONS: Final[dict[str, Sequence[int | None]]] = {
+    "region < 12": range(12),
+    "region % 2 = 0": range(0, 24, 2),
+    "region is null or region >= 6": (None, *range(6, 24)),
+}
 
 Row = dict[str, Any]
 StorableValues = Callable[[Family, ColumnType], Sequence[Any]]
@@ -83,6 +91,13 @@ class Table:
     #: Selects the engine's less common options, such as deferrable constraints or ``without rowid``.
     is_unusual: bool = False
     rows: tuple[list[Row], list[Row]] = field(default_factory=lambda: ([], []))
+    #: The columns that are passed as ``key``, if any.
+    explicit_key: list[Column] = field(default_factory=list)
+
+    @property
+    def chosen_key(self) -> list[Column]:
+        """The columns that identify a row in a comparison. Foreign keys always refer to the primary key, `key`."""
+        return self.explicit_key or self.key
 
 
 @dataclass
@@ -98,6 +113,19 @@ class Example:
     source_is_first: bool
     lists_tables: bool
     runs_script: bool
+    where: str | None = None
+    may_delete: bool = True
+    jobs: int = 1
+    #: The names of tables and columns in B that need an explicit mapping, by their names in A.
+    mapped_names: dict[str, str] = field(default_factory=dict)
+    #: The names in B that differ only in case and underscores, by their names in A.
+    similar_names: dict[str, str] = field(default_factory=dict)
+
+    def get_name(self, name: str, side: int) -> str:
+        """Return the name that a table or column of A has in the database `side`."""
+        if self.source_is_first == (side == SOURCE):
+            return name
+        return self.mapped_names.get(name) or self.similar_names.get(name, name)
 
     @property
     def can_suspend_triggers(self) -> bool:
@@ -158,7 +186,50 @@ class Generator:
         if example.is_restricted and self._engines[TARGET] == MARIADB:
             risks.append("hidden-references")
         example.allow = tuple(risk for risk in risks if self._chance(0.7))
+        self._choose_options(example)
         return example
+
+    def _choose_options(self, example: Example) -> None:
+        example.may_delete = self._chance(0.85)
+        example.jobs = self._random.choice((1, 1, 3))
+        if self._chance(0.4):
+            for table in example.tables:
+                self._choose_key(table)
+        if self._chance(0.4):
+            for name in (*_TABLE_NAMES, *_COLUMN_NAMES):
+                if self._chance(0.3):
+                    example.mapped_names[name] = f"new {name}"
+                elif self._chance(0.4):
+                    example.similar_names[name] = self._random.choice((name.upper(), "_".join(name.title())))
+        if self._chance(0.3):
+            example.where = self._random.choice(list(CONDITIONS))
+            for table in example.tables:
+                column = replace(self._create_column((), [COUNTERS]), name=FILTER_COLUMN)
+                self._add_filled_column(table, column, [None, None, *column.values[SOURCE]])
+
+    def _choose_key(self, table: Table) -> None:
+        """Choose a new unique column as the key, or else the columns of the primary key in reverse order."""
+        column = replace(self._create_column(table.columns, [COUNTERS, TEXT_KEYS]), is_required=(True, True))
+        if table.unique or len(table.rows[SOURCE]) > len(column.values[SOURCE]):
+            table.explicit_key = table.key[::-1]
+        else:
+            table.explicit_key = table.unique = [column]
+            self._add_filled_column(table, column, list(column.values[SOURCE]))
+
+    def _add_filled_column(self, table: Table, column: Column, values: list[Any]) -> None:
+        """Add a column that gives each primary key the next of `values`, and damage it in some of the target's rows."""
+        table.columns.append(column)
+        self._random.shuffle(values)
+        value_by_key: dict[tuple[Any, ...], Any] = {}
+        for row in (*table.rows[SOURCE], *table.rows[TARGET]):
+            row[column.name] = value_by_key.setdefault(_get_key(table, row), values[len(value_by_key) % len(values)])
+        damage = self._random.choice((0.0, 0.15, 0.3))
+        for row in table.rows[TARGET]:
+            if self._chance(damage):
+                row[column.name] = self._choose_value(column, TARGET)
+            elif self._chance(damage):
+                other = self._random.choice(table.rows[TARGET])
+                row[column.name], other[column.name] = other[column.name], row[column.name]
 
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability

@@ -9,7 +9,7 @@ from typing import Any
 
 from differential.column_types import COLLIDING_KEYS, MARIADB, POSTGRESQL, SQLITE, interpret
 from differential.databases import AUDIT_TABLE, CHECK_LIMIT, Database, Servers
-from differential.generator import SOURCE, TARGET, Column, Example, Table
+from differential.generator import CONDITIONS, FILTER_COLUMN, SOURCE, TARGET, Column, Example, Table
 
 Key = tuple[Hashable, ...]
 
@@ -24,6 +24,10 @@ class StoredRow:
     def is_identical(self, other: StoredRow) -> bool:
         """Return True if both rows also have the same spelling and storage classes."""
         return repr(self.stored) == repr(other.stored)
+
+    def get_values(self, columns: list[Column]) -> Key:
+        """Return the values of `columns`."""
+        return tuple(self.values[column.name] for column in columns)
 
 
 Rows = dict[Key, StoredRow]
@@ -59,6 +63,19 @@ def diff_rows(first: Rows, second: Rows) -> Difference:
     return Difference(first.keys() - second.keys(), second.keys() - first.keys(), changed)
 
 
+def select_keys(example: Example, rows: Rows) -> set[Key]:
+    """Return the keys of the rows that the example's condition selects."""
+    if example.where is None:
+        return set(rows)
+    return {key for key, row in rows.items() if row.stored[FILTER_COLUMN] in CONDITIONS[example.where]}
+
+
+def diff_selected_rows(example: Example, first: Rows, second: Rows) -> Difference:
+    """Compare the rows that the example's condition selects in either version of a table."""
+    keys = select_keys(example, first) | select_keys(example, second)
+    return diff_rows(*({key: rows[key] for key in keys & rows.keys()} for rows in (first, second)))
+
+
 def _interpret(example: Example, column: Column, side: int, stored: Any) -> Hashable:
     value = interpret(column.family, column.types[side], stored)
     if example.engines == (SQLITE, SQLITE) and isinstance(stored, str | bytes):
@@ -76,7 +93,7 @@ def take_snapshot(database: Database) -> Snapshot:
         for cells in database.session.run(f"select {', '.join(expressions)} from {database.quote(table.name)}"):
             stored = {column.name: cell for column, cell in zip(table.columns, cells, strict=True)}
             values = {each.name: _interpret(database.example, each, side, stored[each.name]) for each in table.columns}
-            key = tuple(interpret(column.family, column.types[side], stored[column.name]) for column in table.key)
+            key = tuple(interpret(each.family, each.types[side], stored[each.name]) for each in table.chosen_key)
             assert key not in rows, f"{table.name} has two rows with the key {key}"
             rows[key] = StoredRow(values, stored)
     return snapshot
@@ -85,7 +102,7 @@ def take_snapshot(database: Database) -> Snapshot:
 def parse_key(table: Table, texts: Mapping[str, str | None]) -> Key:
     """Return the key that a result names with text by column name."""
     key = []
-    for column in table.key:
+    for column in table.chosen_key:
         assert column.family.parse is not None
         text = texts[column.name]
         assert text is not None
@@ -158,6 +175,23 @@ def _assert_form_is_kept(column: Column, before: Rows, written: Any) -> None:
     assert is_kept, f"the column's spelling was not used: {column.name} has {examples[0]!r} and received {written!r}"
 
 
+def assert_children_keep_parents(table: Table, source: Snapshot, before: Snapshot, after: Snapshot) -> None:
+    """Check by the chosen key that an unwritten row has its previous parent, and a written row has the source's."""
+    for reference in table.references:
+        wanted, old, new = (_index_primary_key(reference.parent, snapshot) for snapshot in (source, before, after))
+        for key, row in after[table].items():
+            value = row.get_values(reference.columns)
+            if key in before[table] and row.is_identical(before[table][key]):
+                assert new.get(value) == old.get(value), f"an unwritten row has another parent: {table.name} {key}"
+            elif value in wanted:
+                assert new.get(value) == wanted[value], f"a written row has the wrong parent: {table.name} {key}"
+
+
+def _index_primary_key(table: Table, snapshot: Snapshot) -> dict[Key, Key]:
+    """Return the chosen key of each row by its primary key."""
+    return {row.get_values(table.key): key for key, row in snapshot[table].items()}
+
+
 def assert_constraints_hold(database: Database) -> None:
     """Check the target's constraints, which a session can switch off while it writes."""
     orphans = [(table.name, keys) for table, keys in database.find_orphans()]
@@ -221,6 +255,10 @@ def list_unstorable_columns(servers: Servers, table: Table, row: StoredRow) -> l
     return names
 
 
+def _list_non_null_values(rows: Rows, columns: list[Column]) -> list[Key]:
+    return [values for row in rows.values() if None not in (values := row.get_values(columns))]
+
+
 @dataclass(frozen=True)
 class Expectation:
     """Decides which rows a repair must make equal.
@@ -238,14 +276,32 @@ class Expectation:
     before: Snapshot
     witness: Snapshot
 
+    def build_goal(self, table: Table) -> Rows:
+        """Return the target's rows after a complete repair, following the ``--where`` table in docs/tables.md."""
+        source, before = self.source[table], self.before[table]
+        goal = before | {key: source[key] for key in select_keys(self.example, source)}
+        if self.example.may_delete:
+            for key in select_keys(self.example, before) - source.keys():
+                del goal[key]
+        return goal
+
     def diff(self, table: Table) -> Difference:
-        """Return the difference between the source and the target before the repair."""
-        return diff_rows(self.source[table], self.before[table])
+        """Return the rows that a complete repair inserts, deletes and updates."""
+        return diff_rows(self.build_goal(table), self.before[table])
+
+    def assert_writes_are_permitted(self, table: Table, after: Rows) -> None:
+        """Check that only selected rows were written, and that no row was deleted while another is still missing."""
+        permitted, written = self.diff(table), diff_rows(after, self.before[table])
+        assert written.keys <= permitted.keys, f"an excluded row was written: {table.name} {written}"
+        if missing := permitted.only_first - after.keys():
+            assert not written.only_second, f"rows were deleted while others are missing: {table.name} {missing}"
 
     def must_complete(self, table: Table) -> bool:
         """Return True if nothing prevents a complete repair of `table`."""
         return not any(
-            diff_rows(self.source[each], self.witness[each]).keys or self._is_blocked(each)
+            diff_rows(self.source[each], self.witness[each]).keys
+            or self._is_blocked(each)
+            or self._may_goal_violate_constraints(each)
             for each in list_related_tables(self.example, table)
         )
 
@@ -263,14 +319,46 @@ class Expectation:
         if self.must_complete(table):
             return self.diff(table).keys
         if self.has_independent_rows(table):
-            return self.diff(table).keys - diff_rows(self.source[table], self.witness[table]).keys
+            difference, unstorable = self.diff(table), diff_rows(self.source[table], self.witness[table]).keys
+            if difference.only_first & unstorable:  # An extra row is kept until all missing rows are inserted.
+                return difference.keys - unstorable - difference.only_second
+            return difference.keys - unstorable
         return set()
+
+    def _may_goal_violate_constraints(self, table: Table) -> bool:
+        """Return True if the rows that ``where`` or ``delete`` excludes may conflict with the repaired rows."""
+        goal = self.build_goal(table)
+        if any(column.family is COLLIDING_KEYS for column in table.key):
+            primary_keys = {row.get_values(table.key) for row in goal.values()}
+            if not primary_keys <= _index_primary_key(table, self.source).keys():
+                return True
+        for columns in filter(None, (table.key, table.unique)):
+            values = _list_non_null_values(goal, columns)
+            if len(set(values)) < len(values):
+                return True
+        for reference in table.references:
+            parents = _list_non_null_values(self.build_goal(reference.parent), reference.parent.key)
+            if not set(_list_non_null_values(goal, reference.columns)) <= set(parents):
+                return True
+        return False
+
+    def _has_contested_parent(self, table: Table) -> bool:
+        """Return True if a row of `table` refers to a primary key that the two databases give to different rows."""
+        for reference in table.references:
+            old, new = (_index_primary_key(reference.parent, snapshot) for snapshot in (self.before, self.source))
+            for row in (*self.before[table].values(), *self.source[table].values()):
+                value = row.get_values(reference.columns)
+                if value in old and value in new and old[value] != new[value]:
+                    return True
+        return False
 
     def _is_blocked(self, table: Table) -> bool:
         example, difference = self.example, self.diff(table)
         if is_rejected(example, table) and difference.keys:
             return True
-        unique_names = {column.name for column in table.unique}
+        if self._has_contested_parent(table):
+            return True
+        unique_names = {column.name for column in (*table.key, *table.unique)}
         changes_unique = any(columns & unique_names for columns in difference.changed.values())
         if example.is_restricted and example.engines[TARGET] == MARIADB and "hidden-references" not in example.allow:
             return bool(difference.only_second) or changes_unique
