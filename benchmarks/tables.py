@@ -233,7 +233,9 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
                 results += [labels | {"command": peer, **entry} for entry in await _measure_peer(peer, databases, urls)]
             if differing_count:
                 repair = [*base_command, "repair", *urls, "--table=orders", "--lag=0", "--source=A", "--apply"]
-                command_result, repair_metrics = await databases.measure([*repair, "--output=json"])
+                with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
+                    repair += ["--output=json", f"--undo-file={directory}/orders.undo"]
+                    command_result, repair_metrics = await databases.measure(repair)
                 report = json.loads(command_result.output)
                 if (report["updated"], report["remaining"]) != (differing_count, 0):
                     raise RuntimeError(

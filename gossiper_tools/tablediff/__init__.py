@@ -14,9 +14,9 @@ TYPE_CHECKING = False  # Avoids importing typing, which takes longer to import t
 if TYPE_CHECKING:
     from gossiper_tools.tablediff.api import Comparison, RowDifference, compare
     from gossiper_tools.tablediff.errors import DatabaseError, TableRejectedError, TablesError
+    from gossiper_tools.tablediff.restoration import undo
     from gossiper_tools.tablediff.runs import TableRepair, UnrepairedRow
     from gossiper_tools.tablediff.sync import repair, repair_schema
-    from gossiper_tools.tablediff.undoing import undo
 
 __all__ = [
     "Comparison",
@@ -37,7 +37,7 @@ _MODULES_BY_NAME = {
     **dict.fromkeys(("DatabaseError", "TableRejectedError", "TablesError"), "errors"),
     **dict.fromkeys(("TableRepair", "UnrepairedRow"), "runs"),
     **dict.fromkeys(("repair", "repair_schema"), "sync"),
-    "undo": "undoing",
+    "undo": "restoration",
 }
 
 

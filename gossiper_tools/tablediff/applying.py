@@ -18,6 +18,7 @@ from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Cause, ConnectionLostError, TablesError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
+from gossiper_tools.tablediff.prerequisites import Prerequisites
 from gossiper_tools.tablediff.undo_file import UndoFile
 from gossiper_tools.tablediff.writing import UNRESOLVED, Batch, Writer
 
@@ -31,9 +32,10 @@ class Applier:
     """Applies the changes of ``jobs`` to the target database."""
 
     def __init__(self, jobs: Sequence[TableJob], undo_file: UndoFile | None, progress: Progress) -> None:
+        self._prerequisites = Prerequisites(jobs)
         self._jobs = sort_parents_first(jobs)
         self._job_by_target = {job.target: job for job in self._jobs}
-        self._writer = Writer(self._record_commit, lambda target: self._job_by_target[target].missing_count, undo_file)
+        self._writer = Writer(self._record_commit, self._prerequisites.find_blocked, undo_file)
         self._progress = progress
 
     def apply(self) -> None:
@@ -104,7 +106,6 @@ class Applier:
                 continue
             job.counts[Action.UPDATE if batch.action is Action.REINSERT else batch.action] += len(batch.changes)
             self._progress.completed += len(batch.changes)
-            if batch.action is Action.INSERT:
-                job.missing_count -= len(batch.changes)
+            self._prerequisites.record_commit([batch])
             for change in batch.changes:
                 job.rejections.pop(change.key, None)

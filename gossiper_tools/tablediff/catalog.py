@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -153,12 +154,13 @@ def _list_tables(connections: DatabasePair, schemas: Sequence[Sequence[str | Non
         if not any(found):
             schema = f"schema {pair[0]} of " if pair[0] else ""
             raise TablesError(f"no tables found in {schema}{connections.databases[0].display_name}")
+        # If a search path has a name twice, only the schemas can tell which tables belong together.
+        counts = Counter(name.name for name in found[0]) | Counter(name.name for name in found[1])
+        shadowed = {fold_name(name) for name, count in counts.items() if count > 1}
         for side, names in zip(tables, found, strict=True):
             for name in names:
                 label = f"{pair[0]}.{name.name}" if pair[0] else name.name
-                while label in side:  # An earlier schema of the search path shadows this table.
-                    label = f"{name.schema}.{label}"
-                side[label] = name
+                side[str(name) if fold_name(name.name) in shadowed else label] = name
     return tables
 
 

@@ -30,6 +30,7 @@ from gossiper_tools.tablediff.values import format_value
 RECHECKS_MAX: Final = 5
 #: The number of unsettled rows that a note names.
 _NAMED_ROWS_MAX: Final = 10
+EMPTY_SELECTION_NOTE: Final = "--where selects no row in either table"
 
 
 @dataclass(slots=True)
@@ -117,7 +118,7 @@ class TableCheck:
             self.unsettled = pair.complete_difference(self.unsettled)
         self._note_matched_names()
         if self.is_selection_empty:
-            self.notes.append("--where selects no row in either table")
+            self.notes.append(EMPTY_SELECTION_NOTE)
 
     def _recheck(self, pair: TablePair) -> None:
         stable, self.unsettled = pair.recheck(self.unsettled)

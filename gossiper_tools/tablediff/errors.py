@@ -65,7 +65,7 @@ class Cause(Enum):
     PERMANENT = auto()
     """Retrying is futile, for example because the column cannot hold the value."""
     CONCURRENT = auto()
-    """Another session modified or locked the row, or its parent must change. It is retried after a new comparison."""
+    """Another session modified or locked the row. It is retried after the next comparison."""
     REFERENCE = auto()
     """A foreign key would be violated. The row is retried after other rows, and then together with them."""
     UNIQUE = auto()

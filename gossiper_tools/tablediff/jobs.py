@@ -26,6 +26,7 @@ from gossiper_tools.tablediff.errors import (
     UnwritableRowsError,
 )
 from gossiper_tools.tablediff.iblt import U64, is_in
+from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Selection
 from gossiper_tools.tablediff.spool import RowSpool
 from gossiper_tools.tablediff.values import Row, format_value
@@ -61,6 +62,8 @@ class TableJob(ABC):
         database: The database that is written.
         selection: The columns of the table that is written. It is available once the table ``is_compared``.
         difference: The rows that differed at the last comparison, with those of the source first.
+        table_name: The table that is written, if that is known.
+        reused_keys: The keys that are known to belong to another row in the target than in the source.
         missing_count: The number of rows that must be inserted before any row may be deleted.
         changes: The rows that remain to be written.
         rejections: The reason why a row was not written, by key.
@@ -75,6 +78,8 @@ class TableJob(ABC):
         self.source: Final = source
         self.selection: Selection
         self.difference = self._unsettled = TableDifference.union([])
+        self.table_name: TableName | None = None
+        self.reused_keys: set[int] = set()
         self.missing_count = 0
         self.changes = ChangeSet(np.empty(0, np.uint64), np.empty(0, np.uint64))
         self._target: Target | None = None
@@ -96,6 +101,10 @@ class TableJob(ABC):
     @abstractmethod
     def create_request(self) -> WriteRequest:
         """Return the description from which :attr:`target` is created."""
+
+    def find_unmatched_keys(self) -> U64:
+        """Return the keys of the differing rows, including those of the target outside the user's condition."""
+        return self.differing_keys
 
     @property
     def notes(self) -> list[str]:
@@ -177,8 +186,8 @@ class TableJob(ABC):
         # A selection keeps the user's condition if its key is unique only within it.
         if len(self.difference.keys) and (not self.selection.key or self.selection.where):
             raise TableRejectedError(
-                f"{self.label} differs, but it has no key by which its rows could be repaired; name the columns that"
-                " identify each row of the whole table with --key"
+                f"{self.label} differs, but no key identifies all of its rows, including those outside any --where;"
+                " name such columns with --key"
             )
         self.changes = ChangeSet(self.difference.first.keys, self.difference.only_second)
         self.exclude(self.list_exclusions())

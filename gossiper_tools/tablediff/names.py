@@ -42,8 +42,8 @@ def _unquote(part: str) -> str:
 
 
 def fold_name(name: str) -> str:
-    """Return the form in which ``TrackId`` equals ``track_id``."""
-    return name.casefold().replace("_", "")
+    """Return the form in which ``TrackId`` equals ``track_id``. An underscore at either end often marks a copy."""
+    return re.sub(r"(?<=[^_.])_+(?=[^_.])", "", name.casefold())
 
 
 def find_name(name: str, candidates: Collection[str]) -> str | None:
@@ -72,7 +72,7 @@ def match_names(
         groups: defaultdict[str, tuple[list[str], list[str]]] = defaultdict(lambda: ([], []))
         for side, (names, matched) in enumerate(((first, set(pairs)), (second, set(pairs.values())))):
             for name in names:
-                # Beside a table t, the leftovers _t and t_ are probably unrelated copies of it.
+                # A third name with the same letters makes the match ambiguous, even if it has a partner.
                 if name not in matched or normalize is fold_name:
                     groups[normalize(name)][side].append(name)
         taken = set(pairs.values())

@@ -19,10 +19,10 @@ from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Paramet
 from gossiper_tools.tablediff.errors import Rejection, TablesError, UnwritableRowsError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
+from gossiper_tools.tablediff.prerequisites import UNREPLACED, WRONG_PARENT, Prerequisites
 from gossiper_tools.tablediff.schema import Field
 from gossiper_tools.tablediff.values import Row, convert_row, escape_controls, normalize_row
 from gossiper_tools.tablediff.writing import (
-    UNREPLACED,
     Batch,
     Rejections,
     find_references,
@@ -104,6 +104,7 @@ def _render_changes(job: TableJob, keys: U64) -> Iterator[str]:
 
 def _predict_rejections(jobs: Sequence[TableJob]) -> set[_Node]:
     """Record the rows that foreign keys rule out in their jobs, and return the deletions of rows with children."""
+    prerequisites = Prerequisites(jobs)
     while True:
         ordered = sort_parents_first(jobs)
         forecast = _Forecast([job.target for job in ordered])
@@ -117,7 +118,7 @@ def _predict_rejections(jobs: Sequence[TableJob]) -> set[_Node]:
                     or target.guarded_columns
                     or target.sequence_positions
                 ):
-                    forecast.add_job(job)
+                    forecast.add_job(job, prerequisites)
             target.sequence_positions = dict.fromkeys(target.sequence_positions)
         if not any(job.error for job in ordered):  # Otherwise the forecast relies on changes that will not be made.
             break
@@ -146,11 +147,16 @@ class _Forecast:
         self._referenced_values: set[Hashable] = set()
         self.referenced: set[_Node] = set()
 
-    def add_job(self, job: TableJob) -> None:
-        """Record the changes of one table. Its deletions require all of its insertions."""
+    def add_job(self, job: TableJob, prerequisites: Prerequisites) -> None:
+        """Record the changes of one table, and their prerequisites."""
         target, inserted = job.target, list[_Node]()
         for batch in job.build_batches(job.changes.keys):
             self._add_batch(batch)
+            for change in batch.changes:
+                node = self._providers[target.table.name, change.key] = (target, change.key)
+                self._requirements += [
+                    (node, row, _qualify(WRONG_PARENT)) for row in prerequisites.parents.get(node, ())
+                ]
             if batch.action is Action.INSERT:
                 inserted += [(target, change.key) for change in batch.changes]
             if batch.action is not Action.DELETE:  # A missing privilege must surface before the script starts.
@@ -176,11 +182,9 @@ class _Forecast:
                     for change in batch.changes
                     if change.key in changed_columns and target.is_affected(foreign_key, changed_columns[change.key])
                 ]
-                # The database rejects an orphan itself, but it does not notice that a child gets another parent.
-                is_guarded = target.is_enforcing(batch.action, is_joint=True) and foreign_key.covers_key(
-                    target.selection
-                )
-                if changes and (foreign_key.cascades or not is_guarded):
+                # A script can defer the check, so that even a deletion and an insertion act like one update.
+                is_protected = foreign_key.is_protected(target.selection, Action.UPDATE)
+                if changes and not (is_protected and target.is_enforcing(batch.action, is_joint=True)):
                     self._add_removals(replace(batch, changes=changes), foreign_key)
         for foreign_key in target.outgoing:
             indices = target.selection.find_indices(foreign_key.columns)

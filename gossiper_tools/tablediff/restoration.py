@@ -51,6 +51,7 @@ class _UndoJob(TableJob):
     def __init__(self, database: Database, file: UndoFile, table_id: int, saved: SavedTable) -> None:
         super().__init__(str(saved.table_name), database, database)
         self._file, self._table_id, self._saved = file, table_id, saved
+        self.table_name = saved.table_name
         self._changed_keys: list[int] = []
 
     def compare(self) -> None:
@@ -59,15 +60,23 @@ class _UndoJob(TableJob):
         if list_columns(table) != self._saved.columns:
             raise TableRejectedError("its columns have been altered since the repair")
         self.selection = self._saved.select_stored_columns(table)
-        self.database.check_key(self.selection)
         self._changed_keys, differences = [], []
         all_entries = self._file.read_digests(self._table_id)
         while entries := dict(islice(all_entries, _ENTRIES_PER_LOOKUP)):
             keys = np.array(list(entries), np.uint64)
             current = self.database.fetch_elements_by_key(self.selection, keys).sort_by_key()
             digests = current.get_digests(keys)
-            self._changed_keys += [key for key, known in entries.items() if digests.get(key) not in known]
-            original = Elements.from_pairs((known[0], key) for key, known in entries.items() if known[0] is not None)
+            if len(digests) < len(current):
+                raise TableRejectedError("the key of a repaired row is no longer unique; remove the duplicate")
+            changed_keys = [key for key, saved in entries.items() if digests.get(key) not in saved]
+            self._changed_keys += changed_keys
+            self.reused_keys.update(key for key in changed_keys if entries[key].written is None)
+            self._file.mark_restored(
+                self._table_id, (key for key, saved in entries.items() if digests.get(key) == saved.original)
+            )
+            original = Elements.from_pairs(
+                (saved.original, key) for key, saved in entries.items() if saved.original is not None
+            )
             differences.append(TableDifference.from_elements(original, current))
         self.record_comparison(TableDifference.union(differences), TableDifference.union([]))
 
@@ -100,6 +109,8 @@ class UndoRun(Run[_UndoJob]):
             if (actual := database.fetch_address()) != address:
                 raise TablesError(f"nothing was written: {path} belongs to {address}, and not to {actual}")
             self.jobs = [_UndoJob(database, file, *entry) for entry in file.list_tables().items()]
+            if not self.jobs:
+                raise TablesError(f"there is nothing to undo: the repair of {path} has not written any row")
             self.compare(self.jobs)
             self.write(None)
             return self.build_results()

@@ -12,7 +12,6 @@ from gossiper_tools.tablediff.applying import Applier
 from gossiper_tools.tablediff.checks import Progress
 from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Outcome, Risk
-from gossiper_tools.tablediff.identity import reject_misdirected_rows
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.undo_file import UndoFile
 
@@ -101,7 +100,6 @@ class Run(ABC, Generic[J]):
         for job in self.list_active_jobs():
             with job.catch_errors():
                 job.plan()
-        reject_misdirected_rows(self.jobs)
 
     def write(self, undo_file: UndoFile | None) -> None:
         """Write and compare again, until nothing differs that another round could repair."""

@@ -6,16 +6,19 @@ import math
 import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO
 
+import numpy as np
+
 from gossiper_tools.tablediff.api import DEFAULT_LAG_SECONDS, validate_timing
 from gossiper_tools.tablediff.catalog import NameSpec
-from gossiper_tools.tablediff.checks import TableCheck, plan_checks, run_checks
+from gossiper_tools.tablediff.checks import EMPTY_SELECTION_NOTE, TableCheck, plan_checks, run_checks
+from gossiper_tools.tablediff.comparison import TablePair
 from gossiper_tools.tablediff.connections import DEFAULT_TIMEOUT_SECONDS, ConnectionPool, DatabasePair
-from gossiper_tools.tablediff.dialects.target import Action, WriteRequest
+from gossiper_tools.tablediff.dialects.target import WriteRequest
 from gossiper_tools.tablediff.errors import Outcome, Rejection, Risk, TableRejectedError, TablesError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob
@@ -31,6 +34,7 @@ DEFAULT_DELETE_ROWS_MAX: Final = 10
 
 _OUTSIDE_CONDITION: Final = Rejection("the source's row does not match --where; widen the condition to copy it")
 _LEFT_CONDITION: Final = Rejection("it no longer matches --where")
+_NOT_PLANNED: Final = Rejection("it is kept, because it was not among the extra rows when the repair started")
 _NOT_DELETED: Final = Rejection("it is kept because of --no-delete")
 
 
@@ -245,11 +249,14 @@ class _RepairJob(TableJob):
         databases = connections.databases
         super().__init__(check.request.label, databases[1 - settings.source], databases[settings.source])
         self.check: Final = check
-        self._settings = settings
+        self._connections, self._settings = connections, settings
+        self._deletable_keys: U64
+        """The extra rows of the first comparison. Only they are what a dry run has shown and the limit has counted."""
 
     @property
     def notes(self) -> list[str]:
-        return [*self.check.notes, *super().notes]
+        notes = [note for note in self.check.notes if note != EMPTY_SELECTION_NOTE or not self.counts.total()]
+        return [*notes, *super().notes]
 
     @property
     def outcome(self) -> Outcome:
@@ -262,8 +269,16 @@ class _RepairJob(TableJob):
         """Adopt the result of the finished check, or raise its error."""
         check, source = self.check, self._settings.source
         if check.error is not None:
+            # Other tables may reference this one by columns that the user does not take for its identity.
+            if check.request.options.key and len(check.request.names) == 2:
+                name = check.request.names[1 - source]
+                with suppress(TableRejectedError):
+                    self.table_name = self.database.resolve(name) if isinstance(name, str) else name
             raise check.error
         self.selection, self.source_selection = check.selections[1 - source], check.selections[source]
+        self.table_name = self.selection.table.name
+        if not self.is_compared:
+            self._deletable_keys = check.difference.only_first if source else check.difference.only_second
         if len(check.difference.keys) or self.counts.total():
             self._check_columns()
         if source == 0:
@@ -277,6 +292,12 @@ class _RepairJob(TableJob):
             if list_columns(database.describe(table.name)) != list_columns(table):
                 raise TableRejectedError(f"{table.name} was altered during the repair; run it again")
 
+    def find_unmatched_keys(self) -> U64:
+        if self._settings.where is None:
+            return self.differing_keys
+        difference = TablePair(self._connections, self.check.selections).find_difference()
+        return np.union1d(self.differing_keys, (difference.first if self._settings.source else difference.second).keys)
+
     def fetch_source_rows(self, keys: U64) -> RowSpool:
         return self.source.fetch_rows(self.source_selection, keys)
 
@@ -287,6 +308,7 @@ class _RepairJob(TableJob):
         exclusions = dict.fromkeys(unselected, _OUTSIDE_CONDITION)
         if not self._settings.may_delete:
             return exclusions | dict.fromkeys(extra_keys.tolist(), _NOT_DELETED)
+        exclusions |= dict.fromkeys(np.setdiff1d(extra_keys, self._deletable_keys).tolist(), _NOT_PLANNED)
         return exclusions | dict.fromkeys(
             self.database.find_unselected(self.selection, where, extra_keys), _LEFT_CONDITION
         )
@@ -297,20 +319,16 @@ class _RepairJob(TableJob):
             self.database, self.selection, self.source, self.source_selection, settings.is_dry_run, settings.where
         )
 
-    def describe_excess_deletions(self) -> str | None:
-        """Return by how much the deletions of all rounds together exceed the limit, or None if they do not."""
-        if not len(self.changes.delete_keys):
-            return None
-        count, percent_max = (
-            self.counts[Action.DELETE] + len(self.changes.delete_keys),
-            self._settings.delete_percent_max,
-        )
+    def find_excess_deletions(self) -> str | None:
+        """Return a description of the planned deletions if they exceed the limit, and otherwise None."""
+        count, percent_max = len(self.changes.delete_keys), self._settings.delete_percent_max
         if percent_max is None:
             percent_max = DEFAULT_DELETE_PERCENT_MAX if count > DEFAULT_DELETE_ROWS_MAX else 100
         row_count = self.check.counts[1 - self._settings.source]
+        # The limit is a share of the whole table, but the scan has counted only the selected rows.
         if self._settings.where is not None and 100 * count > percent_max * row_count:
             ((row_count,),) = self.database.execute(f"select count(*) from {self.selection.table.sql_name}")
-        row_count = max(count, row_count + self.counts[Action.DELETE] - self.counts[Action.INSERT])
+        row_count = max(count, row_count)  # Another session may have changed the table since.
         if 100 * count <= percent_max * row_count:
             return None
         return f"{count:,} of {row_count:,} rows of {self.label} ({math.ceil(100 * count / row_count)} %)"
@@ -395,11 +413,12 @@ class RepairRun(Run[_RepairJob]):
             TablesError: Too much of a table would be deleted. The mistake behind that probably affects all tables.
         """
         super().plan()
-        if excesses := [text for job in self.list_active_jobs() if (text := job.describe_excess_deletions())]:
-            further = "further " if self.list_partial_results() else ""
+        if self.list_partial_results():
+            return  # A later round deletes only rows that the first one has counted.
+        if excesses := [text for job in self.list_active_jobs() if (text := job.find_excess_deletions())]:
             raise TablesError(
-                f"nothing {further}was written: the repair would delete {', and '.join(excesses)}; allow that with"
-                " --max-delete PERCENT, or keep those rows with --no-delete"
+                f"nothing was written: the repair would delete {', and '.join(excesses)}; allow that with"
+                " --max-delete PERCENT, or use --no-delete, which also shows whether the missing rows can be inserted"
             )
 
     def _check_distinct_targets(self) -> None:

@@ -7,6 +7,7 @@ These invariants hold:
 2. An entry has all stored columns, including those that were not compared, in the target's own form.
 3. If a row is written again, its entry keeps the first state, unless another session has changed the row in between.
    An undo then returns to what that session wrote.
+4. A row is restored only once. Otherwise a second undo would bring back a row that the application has deleted since.
 """
 
 from __future__ import annotations
@@ -30,8 +31,7 @@ from peerkit.files import sync_directory
 _APPLICATION_ID: Final = 0x74647531
 #: The permissions of a new file, which contains the values of rows.
 _FILE_MODE: Final = 0o600
-#: Keys and digests are stored as hexadecimal text. A digest is NULL if the row did not exist: ``original`` before the
-#: repair, ``previous`` before its last write to the row, and ``written`` after that.
+#: Keys and digests are stored as hexadecimal text. See :class:`SavedDigests`.
 _SCHEMA: Final = f"""begin;
     pragma application_id = {_APPLICATION_ID};
     create table repair (address text not null, risks text not null);
@@ -44,8 +44,16 @@ _SAVE: Final = """insert into rows values (:table, :key, :digest, :digest, null,
     on conflict do update set previous = :digest, written = null"""
 
 
+class SavedDigests(NamedTuple):
+    """The digests of a row before the repair, before its last write, and after that. None stands for no row."""
+
+    original: int | None
+    previous: int | None
+    written: int | None
+
+
 class SavedTable(NamedTuple):
-    """What an undo must know about a table, to hash and parse its rows as the repair did."""
+    """The description of a table, with which an undo hashes and parses its rows as the repair did."""
 
     schema: str
     name: str
@@ -182,12 +190,18 @@ class UndoFile:
             rows = self._connection.execute("select id, definition from tables order by id")
             return {table_id: SavedTable(**json.loads(definition)) for table_id, definition in rows}
 
-    def read_digests(self, table_id: int) -> Iterator[tuple[int, list[int | None]]]:
+    def read_digests(self, table_id: int) -> Iterator[tuple[int, SavedDigests]]:
         """Yield each key of a table in ascending order, with its original, previous and written digest."""
         query = "select key, original, previous, written from rows where table_id = ? order by key"
         with self._translate_errors():
             for key, *digests in self._connection.execute(query, (table_id,)):
-                yield int(key, 16), [None if digest is None else int(digest, 16) for digest in digests]
+                yield int(key, 16), SavedDigests(*(None if digest is None else int(digest, 16) for digest in digests))
+
+    def mark_restored(self, table_id: int, keys: Iterable[int]) -> None:
+        """Record that rows are in their original state, so that any other state counts as a later change."""
+        query = "update rows set previous = original, written = original where table_id = ? and key = ?"
+        with self._translate_errors(), self._connection:
+            self._connection.executemany(query, ((table_id, f"{key:016x}") for key in keys))
 
     def read_original_rows(self, table_id: int, keys: Iterable[int]) -> Iterator[RawRow]:
         """Yield those of the rows with ``keys`` that existed before the repair."""

@@ -5,8 +5,7 @@ Invariants:
 1. A row is written only while it is locked, and only if it still has the digest that was compared.
 2. A transaction is committed only if every written row reads back as the source row, and every foreign key holds.
 3. No cascade runs, so no row changes other than the ones in the batches.
-4. A row is deleted only if its table lacks no row of the source after the commit. Any missing row may be its
-   replacement under another key, such as one that the target has rounded.
+4. A change is committed only with or after its prerequisites, which ``prerequisites`` defines.
 5. A row that stays keeps its parent. Another row cannot inherit it by taking over the referenced value.
 6. The previous state of a row is in the undo file before the change is committed.
 7. A row that breaks one of these rules is reported with the reason. The transaction is rolled back and repeated
@@ -18,7 +17,7 @@ rows that swap a unique value or reference each other in a cycle, and checks the
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -66,10 +65,6 @@ _CANNOT_REINSERT: Final = Rejection(
 )
 _EQUAL_KEY: Final = Rejection(
     "a key in its batch equals that of another row under the target's collation", Cause.UNIQUE
-)
-UNREPLACED: Final = Rejection(
-    "it is kept, because a row that may replace it cannot be inserted; correct that row, or exclude it with --where",
-    Cause.REFERENCE,
 )
 UNRESOLVED: Final = Rejection("it depends on a long chain of rows that could not be written", Cause.REFERENCE)
 
@@ -246,17 +241,17 @@ class Writer:
     Args:
         on_commit: Called with the batches immediately before they are committed, with ``is_confirmed`` False, and
             again with True once the database has confirmed the commit.
-        count_missing: Returns the number of the source's rows that a table still lacks.
+        find_blocked: Returns the changes in some batches that lack a prerequisite.
         undo_file: The file in which the previous rows are saved, if there is one.
     """
 
     def __init__(
         self,
         on_commit: Callable[[Sequence[Batch], bool], None],
-        count_missing: Callable[[Target], int],
+        find_blocked: Callable[[Sequence[Batch]], Rejections],
         undo_file: UndoFile | None,
     ) -> None:
-        self._on_commit, self._count_missing, self._undo_file = on_commit, count_missing, undo_file
+        self._on_commit, self._find_blocked, self._undo_file = on_commit, find_blocked, undo_file
 
     def write(self, batches: Sequence[Batch], *, is_joint: bool = False) -> Rejections:
         """Write ``batches``, which belong to one database, in one transaction, and return the rejected rows."""
@@ -266,7 +261,7 @@ class Writer:
             for _ in range(_ATTEMPTS_MAX):
                 database.begin_write()
                 with ExitStack() as stack:
-                    attempt = _Attempt(batches, stack, is_joint, self._undo_file, self._find_unreplaced(batches))
+                    attempt = _Attempt(batches, stack, is_joint, self._undo_file, self._find_blocked)
                     if attempt.run():
                         self._commit(attempt.batches)
                         return rejections | attempt.rejections
@@ -287,18 +282,6 @@ class Writer:
             with suppress(DatabaseError):
                 database.refresh()
         return rejections | {(batch.target, change.key): rejection for batch in batches for change in batch.changes}
-
-    def _find_unreplaced(self, batches: Sequence[Batch]) -> Rejections:
-        """Return the deletions from the tables whose missing rows are not all among ``batches``."""
-        insert_counts: Counter[Target] = Counter()
-        for batch in batches:
-            if batch.action is Action.INSERT:
-                insert_counts[batch.target] += len(batch.changes)
-        rejections: Rejections = {}
-        for batch in batches:
-            if batch.action is Action.DELETE and insert_counts[batch.target] < self._count_missing(batch.target):
-                rejections |= {(batch.target, change.key): UNREPLACED for change in batch.changes}
-        return rejections
 
     def _commit(self, batches: Sequence[Batch]) -> None:
         if not batches:
@@ -347,7 +330,8 @@ class _Attempt:
     stack: ExitStack
     is_joint: bool
     undo_file: UndoFile | None
-    rejections: Rejections
+    find_blocked: Callable[[Sequence[Batch]], Rejections]
+    rejections: Rejections = field(default_factory=dict)
     _references: list[tuple[Batch, ForeignKey, list[tuple[Change, Row]]]] = field(default_factory=list)
     """The references that the changes break, and that other changes of this transaction may restore."""
     _cascades: list[tuple[Batch, ForeignKey, Sequence[Change]]] = field(default_factory=list)
@@ -358,10 +342,12 @@ class _Attempt:
 
     def run(self) -> bool:
         """Write and verify the batches, and return True if the transaction may be committed."""
-        self._drop_rejected_rows()
         for batch in self.batches:
             self._lock(batch)
         self._drop_rejected_rows()
+        while blocked := self.find_blocked(self.batches):
+            self.rejections |= blocked
+            self._drop_rejected_rows()
         skipped_count = len(self.rejections)
         if not self._check_cascades():
             return False
@@ -407,7 +393,7 @@ class _Attempt:
         rejections, changed_columns = inspect_rows(batch, target.row_lock_clause)
         self.rejections |= {(target, key): rejection for key, rejection in rejections.items()}
         for foreign_key in target.incoming:
-            if is_enforcing and not foreign_key.cascades and not self.is_joint:
+            if is_enforcing and not self.is_joint and foreign_key.is_protected(target.selection, batch.action):
                 continue  # The database rejects the change itself, even if this user cannot read the children.
             changes = [
                 change
@@ -643,6 +629,11 @@ class _Attempt:
                     batch, [*{change.key: change for change, _ in chunk}.values()], foreign_key, fields
                 )
                 kept = {(change.key, identify(row)) for change, row in current}
+                # The parents of the children that this transaction has written are among their prerequisites.
+                for other in self.batches:
+                    is_written = other.action is not Action.DELETE and other.target.table.name == foreign_key.child
+                    if is_written and other.target.selection.find_indices(foreign_key.columns):
+                        condition += f" and not ({other.render_filter(other.changes, parameters, f'{_CHILD}.')})"
             query = f"select {columns} from {target.render_source(child)} {_CHILD} where {condition}"
             remaining = {identify(convert_row(parsers, raw)) for raw in database.stream(query, parameters)}
             for change, row in chunk:

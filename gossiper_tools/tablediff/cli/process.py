@@ -55,7 +55,7 @@ def redact_arguments(message: str) -> str:
 
 
 def get_termination_signals() -> list[signal.Signals]:
-    """Return those of SIGINT, SIGTERM and SIGHUP that the process does not ignore, as it does SIGHUP under ``nohup``."""
+    """Return those of SIGINT, SIGTERM and SIGHUP that the process does not ignore, as under ``nohup``."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 

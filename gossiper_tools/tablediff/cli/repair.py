@@ -31,9 +31,9 @@ from gossiper_tools.tablediff.cli.output import report_outcomes, report_table_er
 from gossiper_tools.tablediff.cli.process import redact_arguments
 from gossiper_tools.tablediff.errors import Outcome
 from gossiper_tools.tablediff.preview import SCRIPT_HEADER
+from gossiper_tools.tablediff.restoration import UndoRun
 from gossiper_tools.tablediff.runs import Run, TableRepair, format_counts
 from gossiper_tools.tablediff.sync import DEFAULT_DELETE_PERCENT_MAX, DEFAULT_DELETE_ROWS_MAX, RepairRun
-from gossiper_tools.tablediff.undoing import UndoRun
 from gossiper_tools.tablediff.urls import strip_password
 from gossiper_tools.tablediff.values import escape_controls
 from peerkit.cli import escape_lines, format_json_line, output_option

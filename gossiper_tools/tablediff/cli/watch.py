@@ -157,15 +157,15 @@ def watch_tables(
         return str(content["outcome"])
 
     async def run_round() -> int:
-        outcomes, unreported = [], set(samples)
+        outcomes, reported = [], set()
         with ConnectionPool((url_a, url_b), allow=allow, jobs=jobs, timeout_seconds=timeout_seconds) as pool:
             results = _compare_tables(pool, **options)
             while entry := await asyncio.to_thread(next, results, None):
                 table = redact_arguments(entry[0])  # It may be a misplaced URL.
                 outcomes.append(report(table, entry[1]))
-                unreported.discard(table)
-        for name in unreported:  # An old count of 0 must not outlive an outage or its table.
-            if table == _ALL_TABLES:
+                reported.add(table)
+        for name in samples.keys() - reported:  # An old count of 0 must not outlive an outage or its table.
+            if _ALL_TABLES in reported:
                 samples[name] = _build_failure_samples(name, samples[name])
             else:
                 del samples[name]

@@ -57,6 +57,13 @@ class ForeignKey:
         """Return True if a reference includes the key by which the parent table is compared."""
         return all(field.name in self.parent_columns for field in parent.key)
 
+    def is_protected(self, parent: Selection, action: Action) -> bool:
+        """Return True if enforcing this key suffices to protect the children from one statement on their parents.
+
+        The database accepts an update in which another row takes over the referenced value, and with it the children.
+        """
+        return not self.cascades and (action is Action.DELETE or self.covers_key(parent))
+
 
 @dataclass(frozen=True, slots=True)
 class WriteRequest:

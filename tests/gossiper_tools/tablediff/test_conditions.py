@@ -21,7 +21,7 @@ def add_setting(url: str, setting: str) -> str:
     ("kind", "setting", "where"),
     [
         (P, "timezone=America/New_York", "at < '2026-02-01 09:00'"),
-        (P, "datestyle=SQL,DMY", "at::date = '01/02/2026'"),
+        (P, "datestyle=ISO,DMY", "at::date = '01/02/2026'"),
         (P, "standard_conforming_strings=off", r"name = '\141'"),
         (P, "timezone=UTC", "name in (select name from chosen)"),
         (M, "time_zone='-05:00'", "at < '2026-02-01 09:00'"),
@@ -86,3 +86,10 @@ def test_key_that_is_unique_only_within_the_condition_is_not_repaired(new_databa
     assert compare(a, b, table="t", key=["email"], where="is_active", lag_seconds=0).changed == 1
     with pytest.raises(TableRejectedError, match="--key"):
         repair(a, b, table="t", source="A", key=["email"], where="is_active", apply=True, lag_seconds=0)
+
+
+@pytest.mark.parametrize(("kind", "setting"), [(P, "datestyle=German"), (M, "sql_mode='PAD_CHAR_TO_FULL_LENGTH'")])
+def test_session_in_which_rows_cannot_be_hashed_is_rejected(new_database: NewDatabase, kind: str, setting: str) -> None:
+    url = add_setting(new_database(kind, "create table t (id int primary key)"), setting)
+    with pytest.raises(TableRejectedError, match="--where"):
+        compare(url, url, table="t", where="id > 0")

@@ -23,7 +23,6 @@ from gossiper_tools.tablediff import (
     DatabaseError,
     TableRejectedError,
     TableRepair,
-    TablesError,
     compare,
     repair,
     repair_schema,
@@ -279,11 +278,12 @@ def test_key_that_becomes_ambiguous_in_the_source_is_rejected(
     assert read_rows(b) == []
 
 
-def test_source_that_is_emptied_during_a_repair_meets_the_brake(create: NewDatabase, application: Application) -> None:
+def test_source_that_is_emptied_during_a_repair_does_not_empty_the_target(
+    create: NewDatabase, application: Application
+) -> None:
     a, b = (create(S, TABLE, f"insert into t values (1, {n}), (2, 0)") for n in (1, 0))
     application.before_write(a, "delete from t")
-    with pytest.raises(TablesError, match="--max-delete"):
-        apply_repair(a, b, delete_percent_max=50)
+    assert not apply_repair(a, b).completed
     assert len(read_rows(b)) == 2
 
 

@@ -82,8 +82,8 @@ def test_several_schemas_and_shadowed_tables_are_compared(new_database: NewDatab
     options = ["--lag=0", "--output=json"]
     assert main(["compare", a, b, f"--schema={first}={second}", f"--schema={third}={fourth}", *options]) == 3
     assert read_outcomes(capsys) == {f"{first}.t": "equal", f"{third}.t": "different"}
-    assert main(["compare", f"{a},{fourth}", c, *options]) == 4
-    assert read_outcomes(capsys) == {"t": "equal", f"{fourth}.t": "skipped"}
+    assert main(["compare", f"{d},{third}", c, *options]) == 4
+    assert read_outcomes(capsys) == {f"{third}.t": "equal", f"{fourth}.t": "skipped"}
 
 
 @pytest.mark.parametrize("kind", [P, M, S])

@@ -75,7 +75,12 @@ def test_child_does_not_pass_to_another_parent(new_database: NewDatabase, kind: 
 def test_child_is_written_only_once_its_reference_means_its_parent(new_database: NewDatabase, kind: str) -> None:
     a = new_database(kind, *SHOP, "insert into users values (3, 'ann')", "insert into orders values (1, 3)")
     b = new_database(kind, *SHOP, "insert into users values (3, 'bob')")
-    for options in ({"delete": False}, {"exclude_columns": ["users.id"]}):
+    for options in (
+        {"delete": False},
+        {"exclude_columns": ["users.id"]},
+        {"where": "id = 1"},
+        {"columns": ["users.missing"]},
+    ):
         repair_schema(a, b, key=["users.email"], apply=True, **(OPTIONS | options))
         assert run_sql(b, OWNERS) == []
     assert all(result.completed for result in repair_schema(a, b, key=["users.email"], apply=True, **OPTIONS))
@@ -121,3 +126,33 @@ def test_replica_gets_no_transaction_of_its_own(new_database: NewDatabase) -> No
         assert repair(a, b, apply=True, undo_file="t.undo", **options).inserted == undo(b, "t.undo")[0].deleted == 1
         run_sql(b, *(line for line in script.getvalue().splitlines() if not line.startswith("--")))
         assert (run_sql(b, "select * from t"), run_sql(b, "show binary logs")) == ([(1,)], logs)
+
+
+@pytest.mark.slow
+def test_enforced_foreign_key_does_not_hide_a_change_of_parent(new_database: NewDatabase) -> None:
+    a = new_database(P, *SHOP, "insert into users values (2, 'bob'), (1, 'ann')")
+    b = new_database(P, *SHOP, "insert into users values (1, 'bob'), (3, 'ann')", "insert into orders values (1, 1)")
+    name = b.rpartition("%3D")[2]
+    run_sql(b, f"create role {name} login in role pg_read_all_data, pg_write_all_data")
+    repair(a, b.replace("postgres@", f"{name}@"), table="users", key=["email"], apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == [(1, "bob")]
+
+
+@pytest.mark.parametrize("key", [None, ["users.email"]])
+def test_undo_does_not_give_a_child_to_the_row_that_took_its_parents_id(new_database: NewDatabase, key: Any) -> None:
+    a = new_database(S, *SHOP)
+    b = new_database(S, *SHOP, "insert into users values (3, 'bob')", "insert into orders values (1, 3)")
+    repair_schema(a, b, key=key, apply=True, undo_file="t.undo", **OPTIONS)
+    run_sql(b, "insert into users values (3, 'eve')")
+    assert not any(result.completed for result in undo(b, "t.undo"))
+    assert run_sql(b, OWNERS) == []
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_parent_and_children_are_replaced_and_restored_together(new_database: NewDatabase, kind: str) -> None:
+    a = new_database(kind, *SHOP, "insert into users values (3, 'ann')", "insert into orders values (2, 3)")
+    b = new_database(kind, *SHOP, "insert into users values (3, 'bob')", "insert into orders values (1, 3)")
+    repair_schema(a, b, key=["users.email"], apply=True, undo_file="t.undo", **OPTIONS)
+    assert run_sql(b, OWNERS) == [(2, "ann")]
+    undo(b, "t.undo")
+    assert run_sql(b, OWNERS) == [(1, "bob")]

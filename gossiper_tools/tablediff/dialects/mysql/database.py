@@ -43,9 +43,10 @@ except ImportError as error:
 SQL_MODE: Final = "NO_AUTO_VALUE_ON_ZERO,STRICT_ALL_TABLES"
 #: Settings that pin down how values are formatted, and raise some limits. By default, ``group_concat`` truncates long
 #: results and recursion stops after 1,000 rows (MariaDB and MySQL name that limit differently). Temporary tables are
-#: twice as slow once they spill to disk.
+#: twice as slow once they spill to disk. MariaDB would turn a long IN list of texts into a join without an index.
 _SESSION_SETTINGS: Final = f"""set time_zone = '+00:00', sql_mode = '{SQL_MODE}', group_concat_max_len = 1073741824,
-    /*M! max_recursive_iterations = 4194304, */ /*!80000 cte_max_recursion_depth = 4194304, */
+    /*M! max_recursive_iterations = 4194304, in_predicate_conversion_threshold = 0, */
+    /*!80000 cte_max_recursion_depth = 4194304, */
     tmp_table_size = 67108864, max_heap_table_size = 67108864, sql_select_limit = 18446744073709551615,
     sql_quote_show_create = 1, sql_safe_updates = 0, sql_auto_is_null = 0, unique_checks = 1,
     innodb_lock_wait_timeout = 1, lock_wait_timeout = {LOCK_TIMEOUT_SECONDS}"""
@@ -640,7 +641,7 @@ class Mysql(Server):
                 raise TableRejectedError(
                     f"{self.display_name}: a row cannot be hashed, because it is longer than max_allowed_packet or has"
                     " an invalid enum or text without an exact Unicode form; increase that setting, or"
-                    " use --exclude-columns"
+                    " compare with --exclude-columns (an undo file needs all columns of a row)"
                 ) from error
             if code in _READ_INTERRUPTED_CODES:
                 raise ReadInterruptedError(message) from error

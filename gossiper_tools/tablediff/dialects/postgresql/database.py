@@ -188,6 +188,7 @@ class Postgresql(Server):
             with self._translate_errors():
                 query = "select pg_catalog.current_schemas(false) p, pg_catalog.pg_backend_pid() i"
                 ((self.search_path, process_id),) = self._connection.execute(query).fetchall()
+            self._user_date_style = self._connection.info.parameter_status("DateStyle") or "ISO"
             # A pooler such as PgBouncer announces a process ID of its own.
             self._is_pooled = process_id != self._connection.info.backend_pid
             ((probe, self.is_citus),) = self.execute(_SERVER_PROBE_QUERY)
@@ -309,8 +310,14 @@ class Postgresql(Server):
         """Restore the session's own search path, time zone and input formats during the block.
 
         Raises:
-            TableRejectedError: With that search path, our queries could call a function of a less privileged role.
+            TableRejectedError: With those settings, our queries could call a function of a less privileged role, or
+                would hash dates in another format.
         """
+        if not self._user_date_style.startswith("ISO"):
+            raise TableRejectedError(
+                f"--where cannot be evaluated in the DateStyle {self._user_date_style} of {self.display_name}; choose"
+                f" the ISO output with PGDATESTYLE=ISO,{self._user_date_style[-3:]}"
+            )
         if Risk.OWNER_CODE not in self.allowed_risks and (rows := self.execute(OVERLOAD_QUERY, (self.search_path,))):
             ((name, role),) = rows
             raise TableRejectedError(

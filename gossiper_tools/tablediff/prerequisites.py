@@ -1,0 +1,136 @@
+"""Decides which changes must wait for others, beyond what the database's constraints require.
+
+A change may be committed only with or after its prerequisites. There are two kinds:
+
+1. A deletion requires all insertions into its table. Any missing row may be its replacement under another key, such as
+   one that the target has rounded.
+2. A row that references a value requires the change of every parent that has this value in only one database. If
+   customers are compared by ``email``, the same ``id`` can mean Ann in the source and Bob in the target. A foreign key
+   accepts that, because some parent exists.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Target
+from gossiper_tools.tablediff.errors import Cause, Rejection, TableRejectedError
+from gossiper_tools.tablediff.jobs import TableJob
+from gossiper_tools.tablediff.names import TableName
+from gossiper_tools.tablediff.schema import Selection
+from gossiper_tools.tablediff.values import Row, format_value
+from gossiper_tools.tablediff.writing import Batch, Rejections
+
+#: A row of the target database, by its table and its key.
+RowId = tuple[TableName, int]
+
+UNREPLACED: Final = Rejection("it is kept, because a row that may replace it cannot be inserted", Cause.REFERENCE)
+WRONG_PARENT: Final = Rejection(
+    "the row that it references is not the same in the target, and could not be written first", Cause.REFERENCE
+)
+
+
+class Prerequisites:
+    """The prerequisites of the changes that ``jobs`` have planned.
+
+    Attributes:
+        parents: The rows that must be written no later than each row, by its table and key.
+    """
+
+    def __init__(self, jobs: Sequence[TableJob]) -> None:
+        self.parents: Final = defaultdict[tuple[Target, int], list[RowId]](list)
+        self._missing_counts = Counter({job.target: job.missing_count for job in jobs if job.has_target})
+        job_by_table = {job.table_name: job for job in jobs}
+        for job in jobs:
+            if job.error is None and len(job.changes.upsert_keys):
+                with job.catch_errors():
+                    for foreign_key in job.target.outgoing:
+                        if foreign_key.parent in job_by_table and job.selection.find_indices(foreign_key.columns):
+                            self._add_parents(job, job_by_table[foreign_key.parent], foreign_key)
+        self._unwritten_parents = {row for rows in self.parents.values() for row in rows}
+
+    def _add_parents(self, child: TableJob, parent: TableJob, foreign_key: ForeignKey) -> None:
+        holders = _find_holders(child, parent, foreign_key)
+        if not holders:
+            return
+        for key, source_row, _ in child.fetch_rows(child.changes.upsert_keys):
+            reference = _read_reference(child.selection, source_row, foreign_key.columns)
+            if rows := holders.get(_fold(reference)):
+                self.parents[child.target, key] += rows
+
+    def find_blocked(self, batches: Sequence[Batch]) -> Rejections:
+        """Return the changes whose prerequisites are neither committed nor among ``batches``."""
+        rows, insert_counts = _summarize(batches)
+        rejections: Rejections = {}
+        for batch in batches:
+            target = batch.target
+            is_unreplaced = batch.action is Action.DELETE and insert_counts[target] < self._missing_counts[target]
+            for change in batch.changes:
+                parents = self.parents.get((target, change.key), ())
+                if is_unreplaced:
+                    rejections[target, change.key] = UNREPLACED
+                elif parents and self._unwritten_parents.intersection(parents) - rows:
+                    rejections[target, change.key] = WRONG_PARENT
+        return rejections
+
+    def record_commit(self, batches: Sequence[Batch]) -> None:
+        """Record that the changes of ``batches`` have been committed."""
+        rows, insert_counts = _summarize(batches)
+        self._unwritten_parents -= rows
+        self._missing_counts -= insert_counts
+
+
+def _summarize(batches: Sequence[Batch]) -> tuple[set[RowId], Counter[Target]]:
+    """Return the rows of ``batches``, and the number of insertions into each table."""
+    rows, insert_counts = set[RowId](), Counter[Target]()
+    for batch in batches:
+        rows.update((batch.target.table.name, change.key) for change in batch.changes)
+        if batch.action is Action.INSERT:
+            insert_counts[batch.target] += len(batch.changes)
+    return rows, insert_counts
+
+
+def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) -> dict[tuple[str, ...], list[RowId]]:
+    """Return the parents that have a referenced value in only one database, by that value.
+
+    Raises:
+        TableRejectedError: It is unknown which parent a reference means.
+    """
+    names = foreign_key.parent_columns
+    if parent.is_compared and foreign_key.covers_key(parent.selection):
+        keys = np.array(list(parent.reused_keys), np.uint64)
+    elif _compares(parent, names) and _compares(child, foreign_key.columns):
+        keys = parent.find_unmatched_keys()
+    else:
+        raise TableRejectedError(
+            f"it references {', '.join(names)} of {parent.label}, which may mean other rows in the target, because not"
+            " all columns of that foreign key were compared in both tables"
+        )
+    holders = defaultdict(list)
+    for key, *rows in parent.fetch_rows(keys):
+        references = {_read_reference(parent.selection, row, names) for row in rows}
+        if len(references) > 1 or key in parent.reused_keys:
+            for reference in filter(None, references):
+                holders[_fold(reference)].append((foreign_key.parent, key))
+    return holders
+
+
+def _compares(job: TableJob, names: Sequence[str]) -> bool:
+    return job.is_compared and not job.selection.where and len(job.selection.find_indices(names)) == len(names)
+
+
+def _read_reference(selection: Selection, row: Row | None, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the values of ``names`` as text, or nothing if one of them is NULL."""
+    if row is None:
+        return ()
+    texts = [format_value(row[index]) for index in selection.find_indices(names)]
+    return () if None in texts else tuple(map(str, texts))
+
+
+def _fold(reference: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a reference as the usual collations compare it."""
+    return tuple(text.casefold().rstrip() for text in reference)
