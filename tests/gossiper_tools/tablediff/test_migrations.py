@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -150,13 +151,16 @@ def test_cycle_is_repaired_by_a_user_who_cannot_suspend_foreign_keys(new_databas
     assert run_sql(b, "select * from store, staff, audit") == [(1,) * 6]
 
 
-def test_table_that_fails_does_not_stop_the_others(postgresql: SqlServer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_that_fails_does_not_stop_the_others(
+    postgresql: SqlServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     schema = ("create table secret (id int primary key)", "create table z (id int primary key)")
     a, b = postgresql.new_database(*schema, "insert into z values (1)"), postgresql.new_database(*schema)
     name = b.rpartition("%3D")[2]
     run_sql(b, f"create role {name} login", f"grant usage on schema {name} to {name}", f"grant all on z to {name}")
     urls = [a, b.replace("postgres@", f"{name}@")]
-    assert main(["repair", *urls, "--source", "A", "--apply", "--lag", "0", "--output", "json"]) == 4
+    options = ["--source=A", "--apply", f"--undo-file={tmp_path / 't.undo'}", "--lag=0", "--output=json"]
+    assert main(["repair", *urls, *options]) == 4
     secret, other = map(json.loads, capsys.readouterr().out.splitlines())
     assert ("permission" in secret["error"], secret["completed"], other["completed"]) == (True, False, True)
     assert main(["compare", *urls]) == 4

@@ -200,7 +200,8 @@ class Generator:
                 if self._chance(0.3):
                     example.mapped_names[name] = f"new {name}"
                 elif self._chance(0.4):
-                    example.similar_names[name] = self._random.choice((name.upper(), "_".join(name.title())))
+                    with_inner_underscores = ".".join(map("_".join, name.title().split(".")))
+                    example.similar_names[name] = self._random.choice((name.upper(), with_inner_underscores))
         if self._chance(0.3):
             example.where = self._random.choice(list(CONDITIONS))
             for table in example.tables:
