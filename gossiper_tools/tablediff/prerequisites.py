@@ -6,13 +6,16 @@ A change may be committed only with or after its prerequisites. There are two ki
    one that the target has rounded.
 2. A row that references a value requires the change of every parent that has this value in only one database. If
    customers are compared by ``email``, the same ``id`` can mean Ann in the source and Bob in the target. A foreign key
-   accepts that, because some parent exists.
+   accepts that, because some parent exists. A parent is any compared table that the value leads to, also through
+   further foreign keys or at another level of partitioning.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -44,16 +47,27 @@ class Prerequisites:
     def __init__(self, jobs: Sequence[TableJob]) -> None:
         self.parents: Final = defaultdict[tuple[Target, int], list[RowId]](list)
         self._missing_counts = Counter({job.target: job.missing_count for job in jobs if job.has_target})
-        job_by_table = {job.table_name: job for job in jobs}
-        for job in jobs:
-            if job.error is None and len(job.changes.upsert_keys):
-                with job.catch_errors():
-                    for foreign_key in job.target.outgoing:
-                        if foreign_key.parent in job_by_table and job.selection.find_indices(foreign_key.columns):
-                            self._add_parents(job, job_by_table[foreign_key.parent], foreign_key)
+        children = [job for job in jobs if job.error is None and len(job.changes.upsert_keys) and job.target.outgoing]
+        if children:
+            self._find_parents(children, jobs)
         self._unwritten_parents = {row for rows in self.parents.values() for row in rows}
 
+    def _find_parents(self, children: Sequence[TableJob], jobs: Sequence[TableJob]) -> None:
+        catalog = children[0].target
+        fetch_outgoing = cache(lambda name: catalog.fetch_foreign_keys(name)[0])
+        jobs_by_root = defaultdict(list)
+        for job in jobs:
+            if job.table_name is not None:
+                jobs_by_root[catalog.find_root(job.table_name)].append(job)
+        for child in children:
+            with child.catch_errors():
+                for foreign_key in _follow_references(child.target.outgoing, fetch_outgoing):
+                    for parent in jobs_by_root[catalog.find_root(foreign_key.parent)]:
+                        self._add_parents(child, parent, foreign_key)
+
     def _add_parents(self, child: TableJob, parent: TableJob, foreign_key: ForeignKey) -> None:
+        if not child.selection.find_indices(foreign_key.columns):
+            return  # The repair copies no reference.
         holders = _find_holders(child, parent, foreign_key)
         if not holders:
             return
@@ -82,6 +96,23 @@ class Prerequisites:
         rows, insert_counts = _summarize(batches)
         self._unwritten_parents -= rows
         self._missing_counts -= insert_counts
+
+
+def _follow_references(
+    foreign_keys: Sequence[ForeignKey], fetch_outgoing: Callable[[TableName], Sequence[ForeignKey]]
+) -> list[ForeignKey]:
+    """Return ``foreign_keys`` and those that they imply: an order references a profile, whose id is that of a user."""
+    found, pending = [], list(foreign_keys)
+    while pending:
+        if (first := pending.pop()) in found:
+            continue
+        found.append(first)
+        child_columns = dict(zip(first.parent_columns, first.columns, strict=True))
+        for second in fetch_outgoing(first.parent):
+            if child_columns.keys() >= set(second.columns):
+                columns = tuple(child_columns[name] for name in second.columns)
+                pending.append(replace(second, child=first.child, columns=columns))
+    return found
 
 
 def _summarize(batches: Sequence[Batch]) -> tuple[set[RowId], Counter[Target]]:
@@ -115,7 +146,7 @@ def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) ->
         references = {_read_reference(parent.selection, row, names) for row in rows}
         if len(references) > 1 or key in parent.reused_keys:
             for reference in filter(None, references):
-                holders[_fold(reference)].append((foreign_key.parent, key))
+                holders[_fold(reference)].append((parent.selection.table.name, key))
     return holders
 
 

@@ -110,6 +110,14 @@ class Batch:
             keys = [target.encode_locator(change.locator) for change in changes]
         return target.render_in(target.locator_fields, keys, qualifier, parameters)
 
+    def assigns_parent(self, foreign_key: ForeignKey) -> bool:
+        """Return True if the rows get the source's parent through ``foreign_key``, and no other row follows them."""
+        target, columns = self.target, foreign_key.columns
+        if self.action is Action.DELETE or target.table.name != foreign_key.child:
+            return False
+        is_passed_on = any(set(columns) <= set(other.parent_columns) for other in target.incoming)
+        return bool(target.selection.find_indices(columns)) and not is_passed_on
+
     def read_stored_rows(self, *, with_values: bool) -> tuple[SavedTable, Iterator[RawRow]]:
         """Return the target's current rows for the changes, in the form in which the undo file saves them."""
         saved, parameters = SavedTable.from_selection(self.target.selection), list[Any]()
@@ -137,7 +145,7 @@ Rejections = dict[tuple[Target, int], Rejection]
 def reject_referenced(foreign_key: ForeignKey) -> Rejection:
     """Return the rejection of a row that other rows reference through ``foreign_key``."""
     child = foreign_key.child.name
-    remedy = "clear or change those references by hand, and repair again"
+    remedy = "clear or change those references by hand, and try again"
     if foreign_key.child != foreign_key.parent:
         remedy = f"repair {child} too, or else {remedy}"
     return Rejection(f"rows in {child} reference it; {remedy}", Cause.REFERENCE)
@@ -629,10 +637,8 @@ class _Attempt:
                     batch, [*{change.key: change for change, _ in chunk}.values()], foreign_key, fields
                 )
                 kept = {(change.key, identify(row)) for change, row in current}
-                # The parents of the children that this transaction has written are among their prerequisites.
                 for other in self.batches:
-                    is_written = other.action is not Action.DELETE and other.target.table.name == foreign_key.child
-                    if is_written and other.target.selection.find_indices(foreign_key.columns):
+                    if other.assigns_parent(foreign_key):
                         condition += f" and not ({other.render_filter(other.changes, parameters, f'{_CHILD}.')})"
             query = f"select {columns} from {target.render_source(child)} {_CHILD} where {condition}"
             remaining = {identify(convert_row(parsers, raw)) for raw in database.stream(query, parameters)}

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cache, cached_property
@@ -52,6 +52,8 @@ class ForeignKey:
     """Whether the database changes the children when their parent is deleted or updated."""
     is_match_full: bool = False
     """Whether a reference must be either entirely NULL or not NULL at all."""
+    deferrable_name: str | None = None
+    """The quoted name of the constraint, if its check can be deferred."""
 
     def covers_key(self, parent: Selection) -> bool:
         """Return True if a reference includes the key by which the parent table is compared."""
@@ -128,8 +130,6 @@ class Target(ABC):
             for column in self.table.columns
             if column not in compared_columns and not column.is_generated
         )
-        self.outgoing: list[ForeignKey] = []
-        self.incoming: list[ForeignKey] = []
         self.guarded_columns: frozenset[str] = frozenset()
         self.sequence_positions: dict[str, int | None] = {}
         self.notes: Final[dict[str, str]] = {}
@@ -141,6 +141,7 @@ class Target(ABC):
                 "this user may not write the table, so the plan assumes one with all privileges; it omits the triggers,"
                 " foreign keys and sequences that this user cannot see"
             )
+        self.outgoing, self.incoming = self.fetch_foreign_keys(self.table.name)
         self.inspect()
         self._capacities = self.fetch_capacities()
         self._required_indices = self.selection.find_indices(
@@ -169,7 +170,15 @@ class Target(ABC):
 
     @abstractmethod
     def inspect(self) -> None:
-        """Load the foreign keys, and raise :class:`TableRejectedError` if a write would have unwanted side effects."""
+        """Raise :class:`TableRejectedError` if a write would have unwanted side effects."""
+
+    @abstractmethod
+    def fetch_foreign_keys(self, name: TableName) -> tuple[list[ForeignKey], list[ForeignKey]]:
+        """Return the foreign keys of any table of this database, and those that reference it."""
+
+    def find_root(self, name: TableName) -> Hashable:
+        """Return an ID that a table of this database shares with its partitions."""
+        return name
 
     def can_write(self) -> bool:
         """Return True if this user may insert, update or delete rows."""

@@ -156,3 +156,32 @@ def test_parent_and_children_are_replaced_and_restored_together(new_database: Ne
     assert run_sql(b, OWNERS) == [(2, "ann")]
     undo(b, "t.undo")
     assert run_sql(b, OWNERS) == [(1, "bob")]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("side", [0, 1])
+def test_identity_is_followed_through_a_shared_key(new_database: NewDatabase, kind: str, side: int) -> None:
+    profiles = "create table profiles (id int primary key, n int, foreign key (id) references users (id))"
+    schema = (SHOP[0], profiles, SHOP[1].replace("users", "profiles"))
+    a = new_database(kind, *schema, "insert into users values (1, 'ann')", "insert into profiles values (1, 0)")
+    b = new_database(kind, *schema, "insert into users values (1, 'bob')", f"insert into profiles values (1, {side})")
+    run_sql((a, b)[side], "insert into orders values (7, 1)")
+    owners, tables = run_sql(b, OWNERS), ["users", "profiles" if side else "orders"]
+    repair_schema(a, b, tables=tables, key=["users.email"], apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == owners
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("referenced", "compared"), [("users", "part"), ("part", "users")])
+def test_identity_is_followed_between_partition_levels(
+    new_database: NewDatabase, referenced: str, compared: str
+) -> None:
+    schema = (
+        "create table users (id int primary key, email text not null) partition by list (id)",
+        "create table part partition of users default",
+        SHOP[1].replace("users", referenced),
+    )
+    a = new_database(P, *schema, "insert into users values (1, 'ann')", "insert into orders values (7, 1)")
+    b = new_database(P, *schema, "insert into users values (1, 'bob')")
+    repair_schema(a, b, tables=[compared, "orders"], key=[f"{compared}.email"], delete=False, apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == []

@@ -61,7 +61,7 @@ class _MysqlTarget(Target):
                 f" alter table {self.table.sql_name} engine = InnoDB"
             )
         self._inspect_triggers()
-        self._inspect_foreign_keys()
+        self._inspect_hidden_references()
         self.index_locks = self._render_index_locks()
         self._script_settings = dict(_SCRIPT_SETTINGS)
         self._inspect_replication()
@@ -119,8 +119,7 @@ class _MysqlTarget(Target):
                 f"the triggers {', '.join(names)} fire for repaired rows, because this server cannot suspend them",
             )
 
-    def _inspect_foreign_keys(self) -> None:
-        name = self.table.name
+    def fetch_foreign_keys(self, name: TableName) -> tuple[list[ForeignKey], list[ForeignKey]]:
         rows = self.database.execute(
             """select constraint_name, table_schema, table_name, referenced_table_schema, referenced_table_name,
                 column_name, referenced_column_name
@@ -133,12 +132,16 @@ class _MysqlTarget(Target):
         for constraint, *names, column, parent_column in rows:
             key = (constraint, TableName(*names[:2]), TableName(*names[2:]))
             columns.setdefault(key, []).append((column, parent_column))
+        keys = []
         for (_, child, parent), pairs in columns.items():
             # The referential actions are not visible to every user who can see the columns, so assume the worst.
             child_columns, parent_columns = zip(*pairs, strict=True)
             foreign_key = ForeignKey(child, child_columns, parent, parent_columns, cascades=True)
-            self.outgoing += [foreign_key] * (child == name)
-            self.incoming += [foreign_key] * (parent == name)
+            keys.append(foreign_key)
+        return [key for key in keys if key.child == name], [key for key in keys if key.parent == name]
+
+    def _inspect_hidden_references(self) -> None:
+        name = self.table.name
         self._is_catalog_partial = {
             (verb, schema) for verb, schema, _ in self._list_grants("REFERENCES") if verb == "REVOKE" or schema == "*"
         } != {("GRANT", "*")}

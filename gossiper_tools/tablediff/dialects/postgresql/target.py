@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any, Final
@@ -109,17 +109,30 @@ class _PostgresqlTarget(Target):
                 fires_triggers=self._fires_triggers,
                 uses_defaults=bool(self.kept_fields) and Risk.PARTIAL_ROWS in self.database.allowed_risks,
             )
-        self._deferrable_keys: set[str] = set()
-        for side, foreign_keys in (("conrelid", self.outgoing), ("confrelid", self.incoming)):
-            for child, columns, parent, parent_columns, *flags, deferrable_name in self._query(
-                _FOREIGN_KEYS_QUERY.format(side=side)
-            ):
-                foreign_keys.append(
-                    ForeignKey(TableName(*child), tuple(columns), TableName(*parent), tuple(parent_columns), *flags)
-                )
-                self._deferrable_keys |= {deferrable_name} - {None}
+        self._deferrable_keys = {key.deferrable_name for key in self.outgoing + self.incoming if key.deferrable_name}
         self._inspect_sequences()
         self._inspect_replication()
+
+    def fetch_foreign_keys(self, name: TableName) -> tuple[list[ForeignKey], list[ForeignKey]]:
+        sides: tuple[list[ForeignKey], list[ForeignKey]] = ([], [])
+        for side, keys in zip(("conrelid", "confrelid"), sides, strict=True):
+            rows = self.database.execute(_FOREIGN_KEYS_QUERY.format(side=side), (self._fetch_oid(name),))
+            for child, columns, parent, parent_columns, *rest in rows:
+                keys.append(
+                    ForeignKey(TableName(*child), tuple(columns), TableName(*parent), tuple(parent_columns), *rest)
+                )
+        return sides
+
+    def find_root(self, name: TableName) -> Hashable:
+        query = "select coalesce(pg_partition_root($1::regclass), $1::regclass)::text"
+        return str(self.database.execute(query, (self._fetch_oid(name),))[0][0])
+
+    def _fetch_oid(self, name: TableName) -> str:
+        """Return a table's oid, or 0. Unlike a cast of its name, this needs no privilege on its schema."""
+        query = """select c.oid from pg_class c join pg_namespace n on n.oid = relnamespace
+            where nspname = $1 and relname = $2"""
+        rows = self.database.execute(query, (name.schema, name.name))
+        return str(rows[0][0] if rows else 0)
 
     def can_write(self) -> bool:
         query = """select has_any_column_privilege($1::regclass, 'insert, update')

@@ -56,8 +56,14 @@ class _SqliteTarget(Target):
 
     def inspect(self) -> None:
         assert isinstance(self.database, Sqlite)  # noqa: S101 - This only narrows the type.
-        self._file, name = self.database, self.table.name
+        self._file = self.database
         ((self._encoding,),) = self.database.execute("pragma encoding")
+        self._index_triggers: set[str] = set()
+        self._index_triggers = self._find_index_triggers()
+        self._suspended_triggers = self._list_suspended_triggers()
+        self.note_suspended_triggers([trigger for trigger, _ in self._suspended_triggers])
+
+    def fetch_foreign_keys(self, name: TableName) -> tuple[list[ForeignKey], list[ForeignKey]]:
         columns: dict[tuple[int, str, str], list[tuple[str, str]]] = {}
         for number, child, parent, *pair in self.database.execute(_FOREIGN_KEYS_QUERY, (name.name,)):
             if pair[1] is None:
@@ -66,17 +72,14 @@ class _SqliteTarget(Target):
                     " checked; correct the schema"
                 )
             columns.setdefault((number, child, parent), []).append((pair[0], pair[1]))
+        keys = []
         for (_, child, parent), pairs in columns.items():
             child_columns, parent_columns = zip(*pairs, strict=True)
             foreign_key = ForeignKey(
                 TableName("main", child), child_columns, TableName("main", parent), parent_columns, cascades=False
             )
-            self.outgoing += [foreign_key] * (child == name.name)
-            self.incoming += [foreign_key] * (parent == name.name)
-        self._index_triggers: set[str] = set()
-        self._index_triggers = self._find_index_triggers()
-        self._suspended_triggers = self._list_suspended_triggers()
-        self.note_suspended_triggers([trigger for trigger, _ in self._suspended_triggers])
+            keys.append(foreign_key)
+        return [key for key in keys if key.child == name], [key for key in keys if key.parent == name]
 
     def fetch_capacities(self) -> dict[str, Capacity]:
         rows = self.database.execute('select name, "notnull" from pragma_table_xinfo(?)', (self.table.name.name,))
