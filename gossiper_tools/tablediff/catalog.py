@@ -183,7 +183,7 @@ def _list_schemas(
         if None in names:
             hint = "if the tables are in another schema, use --schema A=B; otherwise " if suggests_schema else ""
             problem = (
-                f"the table does not exist in {databases[names.index(None)].display_name}; {hint}name its counterpart"
+                f"the table has no match in {databases[names.index(None)].display_name}; {hint}name its counterpart"
                 " with --map-table A=B, or skip it with --exclude-table"
             )
         requests.append(TableRequest(label, found, options, problem))

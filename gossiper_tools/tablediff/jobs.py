@@ -103,7 +103,7 @@ class TableJob(ABC):
         """Return the description from which :attr:`target` is created."""
 
     def find_unmatched_keys(self) -> U64:
-        """Return the keys of the differing rows, including those of the target outside the user's condition."""
+        """Return the keys of the differing rows, including those of the target that are not this job's concern."""
         return self.differing_keys
 
     @property

@@ -47,7 +47,7 @@ class Prerequisites:
     def __init__(self, jobs: Sequence[TableJob]) -> None:
         self.parents: Final = defaultdict[tuple[Target, int], list[RowId]](list)
         self._missing_counts = Counter({job.target: job.missing_count for job in jobs if job.has_target})
-        children = [job for job in jobs if job.error is None and len(job.changes.upsert_keys) and job.target.outgoing]
+        children = [job for job in jobs if job.error is None and len(job.changes.keys) and job.target.outgoing]
         if children:
             self._find_parents(children, jobs)
         self._unwritten_parents = {row for rows in self.parents.values() for row in rows}
@@ -66,7 +66,9 @@ class Prerequisites:
                         self._add_parents(child, parent, foreign_key)
 
     def _add_parents(self, child: TableJob, parent: TableJob, foreign_key: ForeignKey) -> None:
-        if not child.selection.find_indices(foreign_key.columns):
+        if _compares(parent, ()) and not foreign_key.covers_key(parent.selection):
+            child.target.keyed_parents[replace(foreign_key, parent=parent.selection.table.name)] = parent.selection
+        if not len(child.changes.upsert_keys) or not child.selection.find_indices(foreign_key.columns):
             return  # The repair copies no reference.
         holders = _find_holders(child, parent, foreign_key)
         if not holders:

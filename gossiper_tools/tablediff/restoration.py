@@ -77,15 +77,19 @@ class _UndoJob(TableJob):
             original = Elements.from_pairs(
                 (saved.original, key) for key, saved in entries.items() if saved.original is not None
             )
-            differences.append(TableDifference.from_elements(original, current))
+            restored_keys = np.array([key for key, saved in entries.items() if saved.is_restored], np.uint64)
+            differences.append(TableDifference.from_elements(original, current).exclude_keys(restored_keys))
         self.record_comparison(TableDifference.union(differences), TableDifference.union([]))
+
+    def find_unmatched_keys(self) -> U64:
+        return np.union1d(self.differing_keys, np.array(self._changed_keys, np.uint64))
 
     def fetch_source_rows(self, keys: U64) -> RowSpool:
         parsers = [self.database.make_parser(field) for field in self.selection.fields]
         return RowSpool(self._file.read_original_rows(self._table_id, keys.tolist()), parsers)
 
     def list_exclusions(self) -> dict[int, Rejection]:
-        return dict.fromkeys(self._changed_keys, _CHANGED_SINCE)
+        return dict.fromkeys(set(self._changed_keys) & set(self.difference.keys.tolist()), _CHANGED_SINCE)
 
     def create_request(self) -> WriteRequest:
         return WriteRequest(self.database, self.selection, self.database, self.selection, is_dry_run=False)

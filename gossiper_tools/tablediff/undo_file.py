@@ -8,6 +8,8 @@ These invariants hold:
 3. If a row is written again, its entry keeps the first state, unless another session has changed the row in between.
    An undo then returns to what that session wrote.
 4. A row is restored only once. Otherwise a second undo would bring back a row that the application has deleted since.
+5. If a reference does not include the key of its parent, the parent has an entry too, as if it had been restored.
+   An undo can then tell whether the reference still means the same row.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ _FORGET_IF_CHANGED: Final = """delete from rows
     where table_id = :table and key = :key and written is not :digest and previous is not :digest"""
 _SAVE: Final = """insert into rows values (:table, :key, :digest, :digest, null, :content, :checksum)
     on conflict do update set previous = :digest, written = null"""
+_SAVE_PARENT: Final = "insert or ignore into rows values (:table, :key, :digest, :digest, :digest, :content, :checksum)"
 
 
 class SavedDigests(NamedTuple):
@@ -50,6 +53,11 @@ class SavedDigests(NamedTuple):
     original: int | None
     previous: int | None
     written: int | None
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether nothing of the repair is left in the row, whatever other sessions have written since."""
+        return self.original == self.previous == self.written
 
 
 class SavedTable(NamedTuple):
@@ -125,7 +133,14 @@ class UndoFile:
         with self._translate_errors():
             table_id = self._find_table_id(table)
             for key, digest, values in rows:
-                self._save_row(table_id, key, f"{digest:016x}", _ENCODER.encode(values))
+                self._save_row([_FORGET_IF_CHANGED, _SAVE], table_id, key, f"{digest:016x}", _ENCODER.encode(values))
+
+    def save_parents(self, table: SavedTable, rows: Iterable[RawRow]) -> None:
+        """Add the state of rows that saved rows reference, unless they have an entry."""
+        with self._translate_errors():
+            table_id = self._find_table_id(table)
+            for key, digest, values in rows:
+                self._save_row([_SAVE_PARENT], table_id, key, f"{digest:016x}", _ENCODER.encode(values))
 
     def save_written_rows(self, table: SavedTable, rows: Iterable[RawRow], *, are_new: bool) -> None:
         """Add the digests of rows that have been inserted or updated."""
@@ -133,7 +148,7 @@ class UndoFile:
             table_id = self._find_table_id(table)
             for key, digest, _ in rows:
                 if are_new:
-                    self._save_row(table_id, key, None, "null")
+                    self._save_row([_FORGET_IF_CHANGED, _SAVE], table_id, key, None, "null")
                 query = "update rows set written = ? where table_id = ? and key = ?"
                 self._connection.execute(query, (f"{digest:016x}", table_id, f"{key:016x}"))
 
@@ -142,11 +157,11 @@ class UndoFile:
         ((table_id,),) = self._connection.execute(query, (json.dumps(table._asdict()),))
         return int(table_id)
 
-    def _save_row(self, table_id: int, key: int, digest: str | None, content: str) -> None:
+    def _save_row(self, statements: Sequence[str], table_id: int, key: int, digest: str | None, content: str) -> None:
         entry = {"table": table_id, "key": f"{key:016x}", "digest": digest, "content": content}
         entry["checksum"] = _compute_checksum(f"{key:016x}", digest, content)
-        self._connection.execute(_FORGET_IF_CHANGED, entry)
-        self._connection.execute(_SAVE, entry)
+        for statement in statements:
+            self._connection.execute(statement, entry)
 
     def commit(self) -> None:
         """Make the added entries durable."""

@@ -37,7 +37,7 @@ from gossiper_tools.tablediff.errors import (
     Risk,
     UnwritableRowsError,
 )
-from gossiper_tools.tablediff.schema import Field, Table
+from gossiper_tools.tablediff.schema import Field, Selection, Table
 from gossiper_tools.tablediff.spool import RawRow, RowSpool
 from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile
 from gossiper_tools.tablediff.values import Row, convert_row, find_differing_fields, normalize_row
@@ -126,6 +126,20 @@ class Batch:
         fields = selection.fields if with_values else ()
         return saved, self.target.database.read_rows(selection, fields, condition, parameters)
 
+    def read_parents(self, foreign_key: ForeignKey, parent: Selection) -> tuple[SavedTable, Iterator[RawRow]]:
+        """Return the rows that the target's current rows reference, in the form in which the undo file saves them."""
+        target, database, saved = self.target, self.target.database, SavedTable.from_selection(parent)
+        fields, parameters = get_stored_fields(target.table, foreign_key.columns), list[Any]()
+        parsers, encoders = [*map(database.make_parser, fields)], [*map(target.make_encoder, fields)]
+        rows = database.read_rows(target.selection, fields, self.render_filter(self.changes, parameters), parameters)
+        references = {convert_row(encoders, convert_row(parsers, raw)) for _, _, raw in rows if None not in raw}
+        if not references:
+            return saved, iter(())
+        selection, parameters = saved.select_stored_columns(parent.table), []
+        parent_fields = get_stored_fields(parent.table, foreign_key.parent_columns)
+        condition = target.render_in(parent_fields, list(references), "", parameters)
+        return saved, database.read_rows(selection, selection.fields, condition, parameters)
+
     def build_statement_row(self, change: Change) -> tuple[Sequence[Field], Parameters]:
         """Return the fields and the parameters of the INSERT, UPDATE or DELETE statement for ``change``."""
         target = self.target
@@ -147,7 +161,7 @@ def reject_referenced(foreign_key: ForeignKey) -> Rejection:
     child = foreign_key.child.name
     remedy = "clear or change those references by hand, and try again"
     if foreign_key.child != foreign_key.parent:
-        remedy = f"repair {child} too, or else {remedy}"
+        remedy = f"repair {child} too, with the referenced columns as this table's key, or else {remedy}"
     return Rejection(f"rows in {child} reference it; {remedy}", Cause.REFERENCE)
 
 
@@ -450,6 +464,8 @@ class _Attempt:
         for batch in self.batches:
             if batch.action is not Action.INSERT:
                 self.undo_file.save_previous_rows(*batch.read_stored_rows(with_values=True))
+                for foreign_key, parent in batch.target.keyed_parents.items():
+                    self.undo_file.save_parents(*batch.read_parents(foreign_key, parent))
 
     # --- Writing ---
 

@@ -92,6 +92,7 @@ class Target(ABC):
         kept_fields: The columns that are not compared, and whose values must survive a repair.
         outgoing: The foreign keys by which this table references a table.
         incoming: The foreign keys that reference this table.
+        keyed_parents: The parent tables that are compared by a key which the references to them do not include.
         guarded_columns: The columns that a table which this user cannot see may reference. If there are any, no row
             is deleted and none of these columns is changed.
         index_locks: The conditions that lock a row in the indexes which ``row_lock_clause`` does not cover.
@@ -133,6 +134,7 @@ class Target(ABC):
         self.guarded_columns: frozenset[str] = frozenset()
         self.sequence_positions: dict[str, int | None] = {}
         self.notes: Final[dict[str, str]] = {}
+        self.keyed_parents: Final[dict[ForeignKey, Selection]] = {}
         self.index_locks: list[str] = []
         self._check_table()
         self.is_reader: Final = request.is_dry_run and not self.can_write()

@@ -185,3 +185,16 @@ def test_identity_is_followed_between_partition_levels(
     b = new_database(P, *schema, "insert into users values (1, 'bob')")
     repair_schema(a, b, tables=[compared, "orders"], key=[f"{compared}.email"], delete=False, apply=True, **OPTIONS)
     assert run_sql(b, OWNERS) == []
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("change", "owners"), [("email = 'eve'", []), ("visits = 1", [(1, "bob")])])
+def test_undo_checks_the_parents_that_the_repair_has_not_written(
+    new_database: NewDatabase, kind: str, change: str, owners: list[Any]
+) -> None:
+    rows = ("insert into users values (3, 'bob')", "alter table users add visits int")
+    a, b = new_database(kind, *SHOP, *rows), new_database(kind, *SHOP, *rows, "insert into orders values (1, 3)")
+    repair_schema(a, b, key=["users.email"], apply=True, undo_file="t.undo", **OPTIONS)
+    run_sql(b, f"update users set {change}")
+    assert all(result.completed for result in undo(b, "t.undo")) == bool(owners)
+    assert run_sql(b, OWNERS) == owners

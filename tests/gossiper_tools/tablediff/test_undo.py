@@ -68,7 +68,7 @@ def test_printed_command_reverts_the_repair(new_database: NewDatabase, capsys: p
         assert main(command) == 0
         assert read_rows(b) == ORIGINAL
     run_sql(b, "delete from t where id = 3")
-    assert (main(command), read_rows(b)) == (3, ORIGINAL[:1])
+    assert (main(command), read_rows(b)) == (0, ORIGINAL[:1])
 
 
 @pytest.mark.parametrize("kind", KINDS)
