@@ -69,7 +69,7 @@ Exit status:
   0    all rows are as they were before the repair
   1    failure, such as a file that belongs to another database
   2    invalid usage
-  3    some rows were not restored, for example because they have changed since
+  3    some rows were not restored, such as those that have changed since
   4    some tables could not be restored
 
 \b

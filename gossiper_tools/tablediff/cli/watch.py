@@ -66,7 +66,7 @@ authentication. Redirects are not followed.
 Prometheus metrics, served at http://HOST:PORT/metrics:
   tablediff_comparison_failed{table}   1 if the last attempt failed
   tablediff_rows_differing{table}      absent if it failed
-  tablediff_undecided{table}           1 if rows kept changing or none is selected
+  tablediff_undecided{table}           1 if the result is undecided
   tablediff_compared_timestamp_seconds{table}   of the last success
 
 \b
