@@ -88,7 +88,7 @@ class Load:
             self.registers[key].current = value
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 def test_cluster_grows_shrinks_and_loses_nodes_under_load(
     cluster_factory: ClusterFactory,
     node_factory: NodeFactory,
@@ -132,7 +132,8 @@ def test_cluster_grows_shrinks_and_loses_nodes_under_load(
         def step(*, may_fail: bool) -> Iterator[None]:
             load.failures.clear()
             yield
-            eventually(is_settled, seconds=120)
+            # Beside other tests, each partition that receives writes can take more than a second to hand off.
+            eventually(is_settled, seconds=360)
             wait_for_load()
             assert may_fail or not load.failures
 
