@@ -2,7 +2,7 @@
 
 Every setting is local to its transaction, so nothing leaks through a connection pool. The search path is pinned to
 ``pg_catalog``, and values of user-defined types are formatted by their output functions instead of by casts, which
-their owner could define (compare CVE-2018-1058).
+their owner could define (compare CVE-2018-1058). Only queries with the user's condition use the user's search path.
 """
 
 from __future__ import annotations
