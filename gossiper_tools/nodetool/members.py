@@ -115,8 +115,15 @@ def list_members(view: GetClusterViewResponse, ring: DescribeRingResponse | None
 
     A member of ``ring`` that gossip has forgotten is included as down, because it still owns partitions.
     """
-    members = [member for member in map(Member.from_view, view.endpoints) if member.status not in _DEPARTED_STATUSES]
     entries = {} if ring is None else {(entry.endpoint, entry.host_id): entry for entry in ring.members}
+    members = []
+    for member in map(Member.from_view, view.endpoints):
+        key = (member.endpoint, member.host_id or "")
+        if member.status not in _DEPARTED_STATUSES:
+            members.append(member)
+        elif key in entries and not (entries[key].owned_count or entries[key].outgoing_count):
+            # The roster drops it a round later. Until then, a finished decommission would look like a failed node.
+            del entries[key]
     members = [
         replace(member, ring_member=entries.pop((member.endpoint, member.host_id or ""), None)) for member in members
     ]

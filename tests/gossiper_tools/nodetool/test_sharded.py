@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
@@ -22,6 +23,7 @@ from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, SchedulerSettings, ShardedNode
+from antientropy.cluster.ring import Ring
 from antientropy.core.placement import partition_of
 from antientropy.errors import StoreFullError
 from gossiper import AsyncGossiper, GossipConfig
@@ -312,6 +314,16 @@ async def test_netstats_cleanup_and_the_page_show_the_rate_and_the_remaining_tim
 
 
 @pytest.mark.slow
+async def test_decommissioned_member_is_not_shown_as_down_until_the_roster_drops_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, leaver = await cluster.start(2, 1)
+    monkeypatch.setattr(Ring, "remove", AsyncMock())  # The roster follows gossip only in the next round.
+    await leaver.decommission(timeout_seconds=TIMEOUT_SECONDS)
+    assert leaver.gossiper.host_id in node.roster.members
+    assert [entry["status"] for entry in (await cluster.query(node, "status"))["nodes"]] == ["UN"]
+
+
 async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recreated(cluster: Cluster) -> None:
     node, dead = await cluster.start(2, 1, forget_seconds=1)
     host_id, endpoint, lost_count = dead.gossiper.host_id, dead.gossiper.endpoint, dead.status().owned
