@@ -23,12 +23,24 @@ from benchmarks import report
 from benchmarks.common import ROOT, Json, collect_environment, format_environment, log_progress
 
 #: The benchmarks that report only counts and virtual time. Other load does not affect them, so they run concurrently.
-SIMULATED: Final = ("cold_start", "detection", "spread", "convergence", "sharded_balance")
+SIMULATED: Final = ("cold_start", "detection", "spread", "sharded_balance")
 #: The benchmarks that depend on real time. They run one after the other.
 TIMED: Final = (
-    *("exchange", "secret", "failure_detector", "scrape", "large_table", "tree", "repair", "file_growth", "peers"),
-    *("sharded_repair", "sharded_join", "store", "tables", "processes", "footprint", "sharded_fill"),
-    *("shared_map", "calls", "many_tables"),
+    "exchange",
+    "large_table",
+    "tree",
+    "repair",
+    "peers",
+    "sharded_repair",
+    "sharded_join",
+    "store",
+    "tables",
+    "processes",
+    "footprint",
+    "sharded_fill",
+    "shared_map",
+    "calls",
+    "many_tables",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

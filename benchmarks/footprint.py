@@ -51,7 +51,8 @@ with Gossiper("footprint-{os.getpid()}"):
 def measure_pair(*, is_member_first: bool) -> Json:
     """Run both programs once, and return the CPU time and the memory of each, and how they compare."""
     pair = {}
-    for kind in ("member", "server") if is_member_first else ("server", "member"):
+    order = ("member", "server") if is_member_first else ("server", "member")
+    for kind in order:
         output = subprocess.check_output([sys.executable, "-P", "-c", PROGRAMS[kind]], timeout=START_SECONDS_MAX)
         seconds, pages = output.split()
         pair[f"{kind}_cpu_seconds"] = float(seconds)

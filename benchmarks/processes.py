@@ -102,7 +102,9 @@ def measure(library: str, options: argparse.Namespace, *, has_secret: bool = Fal
                 block_seconds = options.block_seconds if is_python else 0.0
                 record("failures", _measure_failures(cluster, block_seconds, options.spacing_seconds))
             record("end", {"healthy_convicted": cluster.count_false_convictions()})
-        for size in SMALL_SIZES if "small" in phases else ():
+        if "small" not in phases:
+            return result
+        for size in SMALL_SIZES:
             with open_cluster(command, size, logs / f"{name}-{size}") as cluster:
                 if math.inf not in cluster.start(has_imports=is_python):
                     idle = _measure_idle(cluster, QUIET_SECONDS * SMALL_QUIET_SHARE)
@@ -110,7 +112,7 @@ def measure(library: str, options: argparse.Namespace, *, has_secret: bool = Fal
     return result
 
 
-def build_command(library: str, directory: Path, *, has_secret: bool, block_seconds: float = 0.0) -> Command:
+def build_command(library: str, directory: Path, *, has_secret: bool, block_seconds: float) -> Command:
     """Return the command of a member. If ``has_secret`` is True, create its secret file in ``directory``."""
     if library == "memberlist":
         return [str(BUILD / "memberlist" / "bin" / "member")]

@@ -88,14 +88,14 @@ def build_summary(results: Json) -> str:
     }
     gossipers, swim = ("Cassandra", "chitchat"), ("memberlist", "kinship")
     rows = [
-        ("Idle traffic per member and second, 1,000 members", idle_bytes, ("Cassandra",), format_bytes, min),
+        ("Idle traffic per member and second, 1,000 members †", idle_bytes, ("Cassandra",), format_bytes, min),
         ('One exchange with `failure_detection="heartbeats"`', exchange_bytes, gossipers, format_bytes, min),
         ("CPU time of that exchange", exchange_cpu, gossipers, "{:,.0f} μs".format, min),
         ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
         ("CPU use of an idle member, one of 100", idle_cpu, swim, "{:.2f} %".format, min),
-        ("Finding 100 changed rows in a million", differences, ("Cassandra", "riblt"), format_bytes, min),
+        ("Finding 100 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
         ("Finding 1,000 changed rows in PostgreSQL", table_bytes, ("reladiff",), format_bytes, min),
-        ("Writes per second in the example store", puts, ("etcd",), "{:,.0f}".format, max),
+        ("Writes per second in the example store †", puts, ("etcd",), "{:,.0f}".format, max),
     ]
     lines = ["| | gossiper | Others |", "| --- | ---: | --- |"]
     for title, values, rivals, format_value, choose_best in rows:

@@ -229,8 +229,10 @@ async def measure(kind: str, rows: int, peers: Sequence[str], cases_max: int) ->
             labels = {"databases": kind, "case": case, "differing": differing_count}
             log_progress(f"  {compare_metrics}")
             results.append(labels | {"command": "tablediff compare", **compare_metrics})
-            for peer in peers if differing_count <= rows * PEER_DIFFERING_SHARE_MAX else ():
-                results += [labels | {"command": peer, **entry} for entry in await _measure_peer(peer, databases, urls)]
+            if differing_count <= rows * PEER_DIFFERING_SHARE_MAX:
+                for peer in peers:
+                    entries = await _measure_peer(peer, databases, urls)
+                    results += [labels | {"command": peer, **entry} for entry in entries]
             if differing_count:
                 repair = [*base_command, "repair", *urls, "--table=orders", "--lag=0", "--source=A", "--apply"]
                 with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:

@@ -8,6 +8,12 @@ removing the old rows and adding the new ones. ``copy`` takes the snapshot that 
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -16,10 +22,11 @@ import pytest
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank
-from benchmarks import micro
+from benchmarks.common import ROOT, Json, create_parser, format_table, print_result
 
 ROWS: Final = 1_000_000
 BATCH_ROWS: Final = 1_000
+TIMEOUT_SECONDS: Final = 600
 
 
 def generate_rows(count: int, seed: int = 1) -> RowDigests:
@@ -64,5 +71,31 @@ def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
     benchmark(lambda: (tree.copy(), sketches.copy()))
 
 
+def measure(pytest_arguments: list[str]) -> list[Json]:
+    """Run this file with pytest-benchmark, and return the name, the size and the median CPU time of each case."""
+    with tempfile.TemporaryDirectory(prefix="benchmark-") as directory:
+        results = Path(directory) / "results.json"
+        command = [sys.executable, "-m", "pytest", __file__, "--benchmark-only", "-q", "-n", "0", "-p", "no:randomly"]
+        command += ["--benchmark-timer=time.process_time", "--benchmark-columns=median,rounds"]
+        command += [f"--benchmark-json={results}", f"--timeout={TIMEOUT_SECONDS}", *pytest_arguments]
+        # pytest-benchmark disables itself if it detects an xdist worker, as it would when called from the tests.
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_XDIST")}
+        subprocess.run(command, cwd=ROOT, check=True, stdout=sys.stderr, env=environment)
+        benchmarks = json.loads(results.read_text())["benchmarks"]
+    return [
+        {"case": benchmark["name"].removeprefix("test_"), "microseconds": benchmark["stats"]["median"] * 1e6}
+        | benchmark["extra_info"]
+        for benchmark in benchmarks
+    ]
+
+
+def main() -> None:
+    """Run the benchmark and print the results. Unknown arguments are passed to pytest."""
+    options, pytest_arguments = create_parser(__doc__).parse_known_args()
+    cases = measure(pytest_arguments)
+    lines = [[case["case"].replace("_", " "), case.get("bytes", ""), case["microseconds"]] for case in cases]
+    print_result({"cases": cases}, format_table(["", "bytes", "CPU, μs"], lines), as_json=options.json)
+
+
 if __name__ == "__main__":
-    micro.main(__file__, __doc__)
+    main()

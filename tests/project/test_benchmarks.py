@@ -67,13 +67,6 @@ def test_exchange_of_a_thousand_members_stays_small(mode: str, difference: Diffe
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
-def test_clusters_form_in_plaintext_and_with_a_secret() -> None:
-    result = run_benchmark("secret", "--nodes=3", "--repetitions=1")
-    (plaintext,), (secret,) = result["runs"]["plaintext"], result["runs"]["secret"]
-    assert result["ratio"] == secret["seconds"] / plaintext["seconds"] > 0
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="requires Linux")
 def test_footprint_of_a_member_is_compared_with_a_bare_server() -> None:
     result = run_benchmark("footprint", "--repetitions=1")
     assert result["cpu_ratio"] == result["member_cpu_seconds"] / result["server_cpu_seconds"] > 0
@@ -87,15 +80,9 @@ def test_store_serves_the_load_generator(tmp_path: Path) -> None:
     assert min(result["per_second"] for result in results) > 0
 
 
-@pytest.mark.parametrize(("name", "case"), [("failure_detector", "report_half"), ("tree", "build_tree")])
-def test_microbenchmarks_report_cpu_time(name: str, case: str) -> None:
-    (result,) = run_benchmark(name, "-k", case)["cases"]
+def test_tree_reports_cpu_time() -> None:
+    (result,) = run_benchmark("tree", "-k", "build_tree")["cases"]
     assert result["microseconds"] > 0
-
-
-def test_metrics_are_read_over_http() -> None:
-    (case,) = run_benchmark("scrape", "--endpoints", "20")["cases"]
-    assert case["median_ms"] > 0
 
 
 def test_repair_streams_only_differing_rows() -> None:
@@ -106,12 +93,6 @@ def test_repair_streams_only_differing_rows() -> None:
         assert repair["find_bytes"] < repair["wire_bytes"] < repair["find_bytes"] + 3_000
     assert result["repairs"][0]["find_bytes"] < 150
     assert result["write_latency"]["disk"]["repair"]["writes"] > 0
-
-
-def test_file_growth_is_measured_for_every_role() -> None:
-    cases = run_benchmark("file_growth", "--rows", "500", "--bytes-per-second", "1000000")["cases"]
-    assert [case["state"] for case in cases] == ["COMPLETED"] * 3
-    assert all(case["file_mb"] > 0 for case in cases)
 
 
 def test_equal_shards_are_repaired_without_reading_rows() -> None:
@@ -210,13 +191,6 @@ def test_cpu_time_is_read_more_precisely_than_clock_ticks() -> None:
     assert time.process_time() <= read_cpu_seconds([os.getpid()]) <= time.process_time()
 
 
-def test_push_pull_needs_fewer_rounds_than_push() -> None:
-    result = run_benchmark("convergence", "--runs", "1")
-    push_pull, push = (result["by_size"][variant] for variant in ("push-pull", "push"))
-    assert push_pull[-1] < push[-1] * 0.7
-    assert result["silences"]["healthy"][1] == 0
-
-
 def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -228,6 +202,5 @@ def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)
 
 
-@pytest.mark.slow
 def test_many_tables_are_compared_in_both_servers() -> None:
     assert set(run_benchmark("many_tables", "--tables=2", "--runs=1")["seconds"]) == {"postgresql", "mariadb"}
