@@ -26,24 +26,38 @@ README_PATH = "../README.md"
 Eventually = Callable[..., None]
 
 
-def test_second_member_takes_over_the_leadership(tmp_path: Path, eventually: Eventually) -> None:
+def test_second_member_sees_the_first_come_and_go(tmp_path: Path, eventually: Eventually) -> None:
     path = tmp_path / "member.py"
     path.write_text(find_files(README_PATH)["member.py"])
     with ExitStack() as exit_stack:
         programs = Programs(tmp_path, exit_stack)
         first = programs.start("first", "-u", str(path))
-        eventually(lambda: "token" in first.log, "the first member leads")
+        eventually(lambda: "I am" in first.log, "the first member has started")
         second = programs.start("second", "-u", str(path))
-        eventually(lambda: "is up" in second.log and "token" in second.log, "the second member knows the leader")
+        eventually(lambda: "is up" in second.log, "the second member knows the first")
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(60) == 0, "Ctrl-C must stop the program without a traceback"
+        wait_for_output(dict(find_sessions(README_PATH))["python member.py"], lambda: second.log)
 
-        eventually(lambda: "I am" in second.log and "is down" in second.log, "the first member is down")
-        (endpoint,) = re.findall(r"I am (\S+)", second.log)
-        eventually(lambda: f"{endpoint} is the scheduler" in second.log, "the second member leads")
-        documented = dict(find_sessions(README_PATH))["python member.py"]
-        for line in documented.splitlines():  # Liveness and leadership can change in either order.
-            wait_for_output(f"...\n{line}\n...", lambda: second.log)
+
+def test_job_continues_on_the_second_member(open_page: OpenPage, eventually: Eventually) -> None:
+    readme = open_page(README_PATH)
+    command, documented = readme.take("job.py")
+    readme.files["job.py"] = readme.files["job.py"].replace("interval_seconds=5", "interval_seconds=1")
+    first = readme.start(command)
+    eventually(lambda: "report" in first.output, "the first member runs the job")
+    second = readme.start(command)
+    eventually(lambda: "Enter" in second.output, "the second member has started")
+    first.enter("")
+    wait_for_output(documented, lambda: second.output)
+    second.enter("")
+    second.wait()
+
+
+def test_flag_survives_a_restart(open_page: OpenPage) -> None:
+    readme = open_page(README_PATH)
+    readme.run("flags.py", exact=True)
+    readme.run("flags.py", exact=True)
 
 
 def test_report_moves_to_the_second_member(open_page: OpenPage) -> None:
