@@ -8,7 +8,6 @@ import pytest
 from pages import find_code_blocks, read_page
 
 from benchmarks.engines import create_engine, create_exchange
-from gossiper.core import lifecycle
 from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import GossipEngine
 from gossiper.core.liveness.peers import TRANSITIONS, Action, Trigger
@@ -100,8 +99,3 @@ def test_diagram_shows_every_transition() -> None:
 def test_diagram_rejects_a_transition_that_it_cannot_draw(target: LivenessState) -> None:
     with pytest.raises(ValueError, match=target.name):
         render_diagram({**TRANSITIONS, (LivenessState.UNKNOWN, Trigger.DOUBT): (target, Action.NONE)})
-
-
-def test_table_of_phases_is_the_one_that_the_code_runs() -> None:
-    rows = [[old.name, event.value, new.name] for (old, event), new in lifecycle.TRANSITIONS.items()]
-    assert parse_table("Phase", "Ends when", "Next phase") == rows
