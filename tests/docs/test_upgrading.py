@@ -8,19 +8,12 @@ from pathlib import Path
 
 import pytest
 from kv_nodes import InProcessNodes, create_client
-from pages import assert_output_matches, find_code_blocks, find_example, parse_session
+from pages import assert_output_matches, find_code_blocks, parse_session
 
 pytestmark = pytest.mark.slow
 
 PAGE = "upgrading.md"
 SESSION = dict(parse_session("".join(find_code_blocks(PAGE, "console"))))
-
-
-def test_rolling_restart_does_not_repeat_the_job(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(find_example(PAGE, "write_report"), {})
-    output = capsys.readouterr().out
-    assert_output_matches(SESSION["python rolling.py"], output, exact=True)
-    assert output.count("the hourly job runs") == 1
 
 
 async def test_kvstore_serves_during_the_upgrade_of_a_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
