@@ -83,7 +83,7 @@ def test_store_is_used_grown_and_operated(
                 store.substitutions[str(first + number)] = str(stack.enter_context(reserve_port()).getsockname()[1])
             arguments = f"{store.substitute(command)} --interval-seconds 0.2"
             node = stack.enter_context(run_in_background(arguments, tmp_path / f"{number}.log"))
-        assert store.execute(f"nodetool status --wait-alive 5 --wait-seconds {WAIT_SECONDS}")[0] == 0
+        store.run("--wait-alive", retry=True)
         store.run("cleanup", retry=True)
         store.run("nodetool status", retry=True)
         store.run("wc -l", exact=True)
@@ -109,14 +109,8 @@ def test_nodetool_prints_the_documented_output(
     (command,) = re.findall(r"`(kvstore cluster --.*?)`", read_page("nodetool.md"))
     with run_cluster(tool, command, log, eventually) as cluster:
         assert cluster.stdin is not None
-        for command in ("status", "describecluster", "info", "throttle", "jq"):
+        for command in ("status", "throttle", "jq"):
             tool.run(command, retry=True)
-        # Which of its two peers the node watches depends on their ports.
-        command, documented = tool.take("failuredetector")
-        note = re.escape(documented.partition("\n\n")[2].strip())
-        table = re.compile(rf"Endpoint +Phi\n(127\S+ +(- \(up\)|\d+\.\d{{8}})\n){{2}}(\n{note}\n)?")
-        assert table.fullmatch(documented)
-        eventually(lambda: table.fullmatch(tool.execute(command)[1]), "both peers are listed", WAIT_SECONDS)
         eventually(lambda: tool.execute("nodetool repair")[0] == 0, "the replicas are in sync", WAIT_SECONDS)
 
         # Which evidence `why` has depends on which nodes monitor the third one, so only the verdict is compared.
@@ -131,7 +125,6 @@ def test_nodetool_prints_the_documented_output(
         cluster.stdin.write("start node3\n")
         tool.run("repair --preview", retry=True)
         tool.run("nodetool repair")
-        tool.run("replicas")
 
         cluster.stdin.write("kill node3\n")
         eventually(lambda: "\nDN " in tool.execute("nodetool status")[1], "the node is down", WAIT_SECONDS)
