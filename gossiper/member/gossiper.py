@@ -26,6 +26,7 @@ from gossiper.errors import (
     CallError,
     DeliveryError,
     LifecycleError,
+    LocalStateError,
     NotRunningError,
     PublishError,
     TransportError,
@@ -176,8 +177,10 @@ class AsyncGossiper(GossiperBase):
             NotRunningError: :meth:`stop` was called during startup.
             asyncio.CancelledError: The call was canceled. All resources have been released.
         """
-        self._application_loop = asyncio.get_running_loop()
+        if self._runner.has_been_started:
+            raise LocalStateError("this gossiper has already been started; create a new one")
         self._runner.has_been_started = True
+        self._application_loop = asyncio.get_running_loop()
         if self._runner.watchdog is not None and not self._loop.is_protocol_thread():
             timeout_seconds = max(1.0, self.config.acceptable_pause_seconds)
             self._runner.watchdog.monitor_loop(self._application_loop, timeout_seconds)

@@ -237,8 +237,6 @@ class ProtocolRunner:
 
     async def start(self) -> None:
         """Join the cluster and start gossiping."""
-        if self._main_task is not None:
-            raise LocalStateError("this gossiper has already been started; create a new one")
         self.access.loop = asyncio.get_running_loop()
         main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
         main_task.add_done_callback(lambda _: self._startup_done.set())

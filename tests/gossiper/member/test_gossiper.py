@@ -163,6 +163,14 @@ async def test_a_stopped_gossiper_stays_stopped(start: NodeFactory) -> None:
             await stopped.publish({"a": "1"})
 
 
+async def test_rejected_start_on_another_loop_leaves_the_handlers_working(start: NodeFactory) -> None:
+    node = await start()
+    node.handler("sleep")(asyncio.sleep)
+    with pytest.raises(LocalStateError, match="already"):
+        await asyncio.to_thread(asyncio.run, node.start())
+    assert await node.call(node.endpoint, "sleep", 0, "result", timeout_seconds=DEADLINE_SECONDS) == "result"
+
+
 async def test_cancelled_application_stops_its_gossiper() -> None:
     entered = asyncio.Event()
     nodes: list[AsyncGossiper] = []
