@@ -32,7 +32,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
-from peerkit.tasks import finish_or_cancel, is_async_callable
+from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate
 
 logger = get_logger(__name__)
 
@@ -285,13 +285,14 @@ class TaskJobs(_Jobs):
 
     async def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
         _current_call.set((job, execution))
+        task = asyncio.current_task()
         try:
             if isinstance(result := job.function(argument), Awaitable):
                 await result
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - The job must run again.
-            # A cancellation that comes from something that the function awaited is a failure of the function.
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise asyncio.CancelledError from None
+        except BaseException as error:
+            # A job may run for hours. The program must still end if its handler of SIGTERM calls sys.exit() meanwhile.
+            if isinstance(error, SystemExit) or must_propagate(error, task):
+                raise
             self._report_failure(job, error)
             return False
         return True
@@ -320,7 +321,9 @@ class TaskJobs(_Jobs):
     async def _execute(self, job: _Job, execution: Execution) -> None:
         has_succeeded = False
         try:
-            has_succeeded = await self._call(job, execution.argument, execution)
+            # The function has a task of its own, because before Python 3.13 a failed TaskGroup leaves its parent task
+            # marked as cancelled. A run that has succeeded would then be repeated.
+            has_succeeded = await asyncio.create_task(self._call(job, execution.argument, execution))
         finally:
             # A function that catches its cancellation and returns has not done its work either.
             task = asyncio.current_task()

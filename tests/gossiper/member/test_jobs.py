@@ -144,6 +144,60 @@ async def test_callbacks_receive_events_in_order_and_may_stop_the_member(cluster
         member.on_event(handle)
 
 
+async def raise_later(error: type[BaseException]) -> None:
+    await asyncio.sleep(0.1)
+    raise error
+
+
+async def fail_in_task_group() -> None:
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(raise_later(RuntimeError))
+
+
+@pytest.mark.parametrize("fail", [fail_in_task_group, partial(raise_later, BaseException)])
+@cluster_of(1)
+async def test_callback_survives_any_exception(cluster: Members, fail: Callable[[], Any]) -> None:
+    (member,), names = cluster.nodes, []
+
+    async def handle(event: Event) -> None:
+        if isinstance(event, UserEvent):
+            names.append(event.name)
+            await fail()
+
+    member.on_event(handle)
+    for name in ("first", "second"):
+        await member.broadcast(name)
+    await asyncio.sleep(1)
+    assert names == ["first", "second"]
+
+
+@cluster_of(1)
+async def test_job_that_handles_the_failure_of_its_task_group_is_not_repeated(cluster: Members) -> None:
+    (member,), attempts = cluster.nodes, []
+
+    async def work(run: Run) -> None:
+        attempts.append(run.attempt)
+        with pytest.raises(ExceptionGroup):
+            await fail_in_task_group()
+
+    member.run_periodically("job", work, interval_seconds=86_400)
+    await asyncio.sleep(100)
+    assert (attempts, member.jobs()[0].outcome) == ([1], "succeeded")
+
+
+def test_exit_during_a_coroutine_job_ends_the_program() -> None:
+    async def work(_tenure: Tenure) -> None:
+        sys.exit()  # as the application's handler of SIGTERM would
+
+    async def main() -> None:
+        async with AsyncGossiper(GossipConfig.local()) as member:
+            member.run_while_leader("job", work)
+            await asyncio.sleep(WAIT_SECONDS)
+
+    with pytest.raises(SystemExit):
+        asyncio.run(main())
+
+
 def test_threads_run_jobs_and_callbacks_that_were_added_before_the_start() -> None:
     member = Gossiper(GossipConfig.local())
     tokens, tenures, events = SimpleQueue[int](), SimpleQueue[tuple[Tenure, bool]](), SimpleQueue[Event]()
