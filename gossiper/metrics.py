@@ -27,7 +27,6 @@ TEXTS: Final = MappingProxyType(
         "checksums matched, and otherwise different. In a cluster at rest, only equal grows.",
         "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
-        "gossiper_job_failures_total": "Exceptions raised by the application's leader jobs and event callbacks.",
         "gossiper_job_runs_total{outcome}": "Attempts of jobs whose end this node has recorded. outcome is succeeded, "
         "failed, timed_out, interrupted or lost.",
         "gossiper_job_periods_skipped_total{role}": "Periods in which a job was not started, as counted by its leader.",

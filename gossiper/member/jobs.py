@@ -54,6 +54,10 @@ class _Job:
     def name(self) -> str:
         return "event callback" if self.role is None else f"job {self.role!r}"
 
+    def log_failure(self, error: BaseException) -> None:
+        with deferred_logging():
+            logger.error("the %s raised an exception", self.name, exc_info=error)
+
 
 #: The job whose function is running in this thread or task, and its call unless it is an event callback.
 _current_call: Final[ContextVar[tuple[_Job | None, Execution | None]]] = ContextVar("call", default=(None, None))
@@ -186,11 +190,6 @@ class _Jobs:
             execution.is_finished = True
             self._loop.call(self._runner.report, RunFinished(job.role or "", outcome))
 
-    def _report_failure(self, job: _Job, error: BaseException) -> None:
-        self._runner.metrics.increment("gossiper_job_failures_total")
-        with deferred_logging():
-            logger.error("the %s raised an exception", job.name, exc_info=error)
-
 
 class ThreadJobs(_Jobs):
     """Runs each job in a daemon thread."""
@@ -224,7 +223,7 @@ class ThreadJobs(_Jobs):
                 result.close()
                 raise TypeError("it returned a coroutine, which Gossiper cannot await; use AsyncGossiper")  # noqa: TRY301
         except BaseException as error:  # noqa: BLE001 - Even SystemExit must not leave a leader that does nothing.
-            self._report_failure(job, error)
+            job.log_failure(error)
             return False
         return True
 
@@ -293,7 +292,7 @@ class TaskJobs(_Jobs):
             # A job may run for hours. The program must still end if its handler of SIGTERM calls sys.exit() meanwhile.
             if isinstance(error, SystemExit) or must_propagate(error, task):
                 raise
-            self._report_failure(job, error)
+            job.log_failure(error)
             return False
         return True
 

@@ -86,7 +86,7 @@ async def test_job_survives_its_exceptions_and_a_clock_that_is_set_back(cluster:
     member.run_periodically("job", fail, interval_seconds=10)
     await asyncio.sleep(30)
     count = len(runs)
-    assert count == member.metrics.value("gossiper_job_failures_total") >= 3
+    assert count == member.metrics.value("gossiper_job_runs_total", outcome="failed") >= 3
     cluster.clocks[member.endpoint].offset_seconds -= 3600
     await asyncio.sleep(30)
     assert len(runs) >= count + 3
@@ -332,7 +332,7 @@ async def test_job_that_stops_its_own_member_is_not_repeated(cluster: Members) -
 def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually: Callable[..., None]) -> None:
     with Gossiper(GossipConfig.local()) as member:
         member.run_periodically("job", lambda token: accept_token(token), interval_seconds=60)  # noqa: PLW0108
-        eventually(lambda: member.metrics.value("gossiper_job_failures_total"))
+        eventually(lambda: member.metrics.value("gossiper_job_runs_total", outcome="failed"))
 
 
 def test_exit_finishes_a_stop_that_was_cancelled(eventually: Callable[..., None]) -> None:
