@@ -170,7 +170,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         """Return this node's view of all endpoints."""
         runner = self._runner
         evidence_ages = runner.access.read(lambda: compute_evidence_ages(runner.engine, runner.clock()))
-        members = sorted(self._node.members(), key=lambda view: view.endpoint)
+        members = self._node.members()
         return admin_pb2.GetClusterViewResponse(
             cluster_name=self._node.config.cluster_name,
             local_endpoint=self._node.endpoint,
@@ -189,7 +189,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         local_view = self._get_local_view()
         certificate_error = self._runner.certificate_error
         response = admin_pb2.GetNodeInfoResponse(
-            counters=(admin_pb2.CounterView(name=name, value=value) for name, value in sorted(info.counters)),
+            counters=(admin_pb2.CounterView(name=name, value=value) for name, value in info.counters),
             memory_resident_bytes=get_resident_memory_bytes(),
             status=local_view.status,
             # If gossip was already disabled when the node was drained, the health change was never published.

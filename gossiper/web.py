@@ -24,7 +24,7 @@ from __future__ import annotations
 import json
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from importlib import resources
 from typing import TYPE_CHECKING, Any, Final
@@ -157,7 +157,7 @@ class WebPage(RequestGuard):
             if all(view.endpoint != endpoint for view in self._node.members()):
                 message = "endpoint must be the host:port of a member; use nodetool why for other endpoints\n"
                 return respond(start_response, "400 Bad Request", "text/plain", message)
-            explanation = self._run_blocking(self._member.explain(endpoint))
+            explanation = self._loop.wait(self._member.explain, endpoint)
         except (GossipError, ValueError) as error:
             return respond(start_response, "400 Bad Request", "text/plain; charset=utf-8", f"{error}\n")
         text = format_explanation(explanation, _EXPLANATION_WIDTH)
@@ -234,13 +234,7 @@ class WebPage(RequestGuard):
         """Return a mapping from each peer to the members that it does not consider alive (None if it did not reply)."""
         member_count = len(self._node.members())
         timeout_seconds = max(_VIEWS_TIMEOUT_SECONDS_MIN, _VIEWS_TIMEOUT_SECONDS_PER_MEMBER * member_count)
-        return self._run_blocking(collect_views(self._runner, timeout_seconds))
-
-    def _run_blocking(self, call: Coroutine[Any, Any, Any]) -> Any:
-        async def run() -> Any:
-            return await call
-
-        return self._loop.wait(run)
+        return self._loop.wait(collect_views, self._runner, timeout_seconds)
 
 
 class _BackgroundCache:

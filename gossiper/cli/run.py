@@ -19,7 +19,7 @@ from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
-from peerkit.logs import format_rfc3339, get_logger
+from peerkit.logs import escape_unprintable, format_rfc3339, get_logger
 from peerkit.rpc.channels import ListenError, listen, new_server, stop_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import is_loopback
@@ -177,4 +177,4 @@ def format_text_line(fields: Mapping[str, Any]) -> str:
             words += [f"{name} deleted" if text is None else f"{name}={text}" for name, text in value.items()]
         elif key not in {"time", "event", "endpoint"} and value is not None:
             words.append(f"{key}={value}")
-    return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in " ".join(filter(None, words)))
+    return escape_unprintable(" ".join(filter(None, words)))

@@ -28,12 +28,6 @@ def reject_type(name: str, value: object, expected: str) -> NoReturn:
     raise TypeError(f"{name} must be {expected}, got {type(value).__name__}{advice}")
 
 
-def check_type(name: str, value: object, expected: type, description: str) -> None:
-    """Check that ``value`` is an instance of ``expected``."""
-    if not isinstance(value, expected):
-        reject_type(name, value, description)
-
-
 def check_text(name: str, value: object, error: type[Exception] = ValueError) -> str:
     """Return ``value`` if it is a string that can be encoded as UTF-8. A lone surrogate raises ``error``."""
     if not isinstance(value, str):

@@ -358,9 +358,8 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started or is stopping.
         """
         check_role(role)
-        if isinstance(token, bool) or not isinstance(token, int):
-            raise TypeError(f"token must be an int, got {type(token).__name__}")
-        if not 0 <= token <= TOKEN_MAX - TOKEN_STEP_MAX:
+        token = arguments.check_count("token", token)
+        if token > TOKEN_MAX - TOKEN_STEP_MAX:
             raise ValueError(f"token must be between 0 and {TOKEN_MAX - TOKEN_STEP_MAX}, got {token}")
         self._loop.call(self._runner.execute, HigherTokenReported(role, token))
 
@@ -476,7 +475,8 @@ class GossiperBase:
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
         arguments.check_flag("serving", serving)
-        arguments.check_type("reason", reason, str, "a string")
+        if not isinstance(reason, str):
+            arguments.reject_type("reason", reason, "a string")
         self._loop.call(self._runner.set_health, HealthChangeRequested(serving, reason))
 
     def remove(self, host_id: str) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
@@ -25,7 +25,6 @@ from gossiper.errors import (
     CallError,
     CallTimeoutError,
     LifecycleError,
-    NotRunningError,
     OverloadedError,
     RemoteError,
     TransportError,
@@ -109,12 +108,11 @@ class DirectCalls:
         return request.SerializeToString()
 
     async def send(self, endpoint: str, request: bytes, timeout_seconds: float) -> Any:
-        """Return the result of a call, or raise ``CallError`` or ``NotRunningError``. Any event loop may call this."""
+        """Return the result of a call, or raise ``CallError``. After the start, any event loop may call this."""
         runner = self._runner
-        if not runner.running or runner.access.loop is None:
-            raise NotRunningError("the gossiper is not running")
+        loop = cast("asyncio.AbstractEventLoop", runner.access.loop)
         try:
-            response = await run_on_loop(runner.access.loop, self._transmit(endpoint, request, timeout_seconds))
+            response = await run_on_loop(loop, self._transmit(endpoint, request, timeout_seconds))
             result = _decode_result(endpoint, response)
         except CallError as error:
             runner.metrics.increment("gossiper_calls_total", outcome=_OUTCOME_LABELS[type(error)])

@@ -27,7 +27,6 @@ from gossiper.errors import (
     DeliveryError,
     LifecycleError,
     LocalStateError,
-    NotRunningError,
     PublishError,
     TransportError,
     UnreachableError,
@@ -436,8 +435,7 @@ class AsyncGossiper(GossiperBase):
         if timeout_seconds > limits.CALL_SECONDS_MAX:
             raise ValueError(f"timeout_seconds must be at most {limits.CALL_SECONDS_MAX}, got {timeout_seconds}")
         request = self._calls.encode_request(name, values)
-        if not self._runner.running:
-            raise NotRunningError("the gossiper is not running")
+        self._runner.check_running()
         return request
 
     @_in_protocol_loop

@@ -360,9 +360,7 @@ def check_role(role: str) -> None:
         TypeError: ``role`` is not a string.
         ValueError: ``role`` is empty, too long or not printable.
     """
-    if not isinstance(role, str):
-        raise TypeError(f"role must be a str, got {type(role).__name__}")
-    if not is_valid_role(role):
+    if not is_valid_role(check_text("role", role)):
         raise ValueError(f"role must be {ROLE_SYNTAX}, got {role!r}")
 
 

@@ -169,11 +169,7 @@ class ProtocolLoop:
         """Call a non-blocking function on the protocol loop and return its result."""
         if self.is_protocol_thread():
             return function(*args, **options)
-
-        async def call() -> T:
-            return function(*args, **options)
-
-        return self.wait(call)
+        return call_on_loop(_get_protocol_loop(), lambda: function(*args, **options))
 
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

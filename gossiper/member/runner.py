@@ -55,7 +55,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, Liveness, Reply, Request, Sender
+from gossiper.core.messages import Liveness, Reply, Request
 from gossiper.core.quarantine import round_seen_time
 from gossiper.core.startup.identity import Inheritance
 from gossiper.core.versions import Now, next_generation
@@ -334,7 +334,9 @@ class ProtocolRunner:
         outcome = await self._search(engine)
         if isinstance(outcome, JoinError):
             raise outcome
-        request, result = await prepare_start(config, engine, outcome, identity, self.files)
+        request, result = await prepare_start(
+            config, engine, outcome, identity, self.files, has_seed_sources=self.seeds.has_sources
+        )
         self._handle(replace(request, gone_states=select_gone_states(saved_states)))
         self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
@@ -449,8 +451,7 @@ class ProtocolRunner:
         if self.config.data_dir is None or self._peers_stored_at == round_seen_time(wall_seconds):
             return
         self._peers_stored_at = round_seen_time(wall_seconds)
-        config, generation = self.engine.config, self.engine.generation
-        sender = Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, generation)
+        sender = self.engine.state.sender
         try:
             await asyncio.to_thread(self.files.store_peers, sender, collect_peer_states(self.engine, wall_seconds))
             await asyncio.to_thread(self.files.store_departures, self.engine.state.departures.all())
@@ -463,6 +464,11 @@ class ProtocolRunner:
             logger.exception("internal_error saving peers")
 
     # -- application requests ----------------------------------------------------------------------------------------
+
+    def check_running(self) -> None:
+        """Raise ``NotRunningError`` if the runner has not been started or has stopped."""
+        if not self.running:
+            raise NotRunningError("the gossiper is not running")
 
     def execute(self, event: EngineEvent) -> None:
         """Pass a command from the application or an operator to the engine.
@@ -510,16 +516,14 @@ class ProtocolRunner:
 
     async def disable_gossip(self) -> None:
         """Announce a shutdown and stop gossiping, but keep the node running."""
-        if not self.running:
-            raise NotRunningError("the gossiper is not running")
+        self.check_running()
         await self._announce_shutdown()
         self._fail_pending_publishes("gossip was disabled before the values were published")
         self._raise_losses()
 
     async def enable_gossip(self) -> None:
         """Resume gossiping with a new generation, which is persisted before it is sent to any peer."""
-        if not self.running:
-            raise NotRunningError("the gossiper is not running")
+        self.check_running()
         engine = self.engine
         # A generation that was persisted just as gossip was disabled never took effect, but cannot be reused.
         stored_generation = (await asyncio.to_thread(self.files.load)).generation or 0

@@ -121,7 +121,13 @@ async def supply_seeds(
 
 
 async def prepare_start(
-    config: GossipConfig, engine: GossipEngine, inheritance: Inheritance, identity: HostIdentity, files: MemberFiles
+    config: GossipConfig,
+    engine: GossipEngine,
+    inheritance: Inheritance,
+    identity: HostIdentity,
+    files: MemberFiles,
+    *,
+    has_seed_sources: bool,
 ) -> tuple[StartRequested, StartupResult]:
     """Persist a new generation.
 
@@ -136,7 +142,6 @@ async def prepare_start(
     if config.rejoin or (config.host_id is not None and config.data_dir is None):
         inheritance = replace(inheritance, rejoined_generation=generation)
     await asyncio.to_thread(files.store_generation, generation, identity.host_id, inheritance.rejoined_generation)
-    has_seed_sources = any(seed.startswith(("dns:", "srv:", "file:")) for seed in config.seeds)
     request = StartRequested(
         generation,
         _build_initial_values(config, identity.host_id, engine.config.endpoint, inheritance),

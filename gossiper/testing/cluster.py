@@ -20,12 +20,11 @@ from typing import Any, Final, Generic, Self, TypeVar
 from gossiper.config import GossipConfig
 from gossiper.core.endpoints import expand_port_range
 from gossiper.core.events import EndpointView
-from gossiper.core.versions import Now
 from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.arguments import check_endpoint, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase
 from gossiper.member.gossiper import AsyncGossiper
-from gossiper.member.runner import system_clock
+from gossiper.member.runner import Clock, system_clock
 from gossiper.metrics import GossipMetrics
 from gossiper.testing.virtual_loop import VirtualClock, VirtualEventLoop
 from gossiper.transport.memory import MemoryTransport
@@ -39,7 +38,6 @@ _POLLS_PER_INTERVAL: Final = 5
 _LISTED_DIFFERENCES_MAX: Final = 20
 
 G = TypeVar("G", bound=GossiperBase)
-Clock = Callable[[], Now]
 Side = GossiperBase | str | Iterable[GossiperBase | str]
 """One side of a partition: a node, an endpoint, or several of them."""
 
