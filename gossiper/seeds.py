@@ -123,18 +123,17 @@ class Seeds:
         """Return the DNS names from which the seed ``endpoint`` was resolved. Other endpoints have none."""
         return [name for names in self._names_by_entry.values() for name in names.get(endpoint, ())]
 
-    async def run(self, is_alone: Callable[[], bool] | None = None) -> None:
+    async def run(self, is_alone: Callable[[], bool]) -> None:
         """Reload the sources periodically until the task is canceled.
 
         Args:
-            is_alone: A function that returns True while the node has no live peer. Without it, all reloads are
-                ``RELOAD_INTERVAL_SECONDS`` apart.
+            is_alone: A function that returns True while the node has no live peer.
         """
         loop = asyncio.get_running_loop()
         searching_since = loop.time()
         while True:
             jitter = self._rng.uniform(-RELOAD_JITTER_FRACTION, RELOAD_JITTER_FRACTION)
-            if is_alone is None or not self._sources:
+            if not self._sources:
                 await asyncio.sleep(RELOAD_INTERVAL_SECONDS * (1 + jitter))
             else:
                 was_alone = is_alone()

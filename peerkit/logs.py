@@ -91,7 +91,6 @@ class LogLimiter:
     Args:
         clock: A monotonic clock that returns seconds.
         interval_seconds: The minimum time between two lines with the same key.
-        keys_max: The maximum number of distinct keys that may be logged within one interval.
     """
 
     def __init__(
@@ -99,11 +98,9 @@ class LogLimiter:
         clock: Callable[[], float] = time.monotonic,
         *,
         interval_seconds: float = LOG_INTERVAL_SECONDS,
-        keys_max: int = LOG_KEYS_MAX,
     ) -> None:
         self._clock = clock
         self._interval_seconds = interval_seconds
-        self._keys_max = keys_max
         #: The time of each key's last line and the number of lines suppressed since then, oldest first.
         self._last_logged: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
 
@@ -118,7 +115,7 @@ class LogLimiter:
         if logged_at is not None and now - logged_at < self._interval_seconds:
             self._last_logged[key] = (logged_at, suppressed_count + 1)
             return None
-        if logged_at is None and len(self._last_logged) >= self._keys_max:
+        if logged_at is None and len(self._last_logged) >= LOG_KEYS_MAX:
             oldest_key = next(iter(self._last_logged))
             if now - self._last_logged[oldest_key][0] < self._interval_seconds:
                 return None

@@ -122,7 +122,7 @@ def build(
 
 
 def build_from_environment(
-    cls: type[_T], values: Mapping[str, object], prefix: str, *, is_read: Callable[[str], bool] = lambda _key: True
+    cls: type[_T], values: Mapping[str, object], prefix: str, *, is_read: Callable[[str], bool]
 ) -> _T:
     """Build an instance as :func:`build` does, but let environment variables override ``values``.
 

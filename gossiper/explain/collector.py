@@ -52,7 +52,7 @@ _CHANGE_KINDS_BY_REASON: Final = {
 }
 
 
-def resolve_endpoint(engine: GossipEngine, name: str, changes: History | None = None) -> str:
+def resolve_endpoint(engine: GossipEngine, name: str, changes: History) -> str:
     """Return the endpoint for ``name``, which is a ``host:port``, a host with only one endpoint, or a host id.
 
     The host ids of former members are looked up in ``changes``.
@@ -75,7 +75,7 @@ def resolve_endpoint(engine: GossipEngine, name: str, changes: History | None = 
     if endpoints:
         return endpoints[0]
     endpoint = _find_by_host_id(state, state.hosts.expand(name))
-    if endpoint is None and changes is not None:
+    if endpoint is None:
         endpoint = _find_former_member(state, changes, name)
     return endpoint or host
 

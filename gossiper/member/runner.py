@@ -66,7 +66,6 @@ from gossiper.errors import (
     LocalStateError,
     NotRunningError,
     PeerProtocolError,
-    PublishError,
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.member.calls import Calls
@@ -475,15 +474,11 @@ class ProtocolRunner:
 
         Raises:
             NotRunningError: The runner has not been started or is stopping.
-            PublishError: A string in the command cannot be encoded as UTF-8.
             GossipError: The engine rejected the command. Nothing has changed.
         """
         if not self.running or self._stop_requested.is_set():
             raise NotRunningError("the gossiper is not running")
-        try:
-            self._handle(event)
-        except UnicodeEncodeError as error:
-            raise PublishError(f"{error.object!r} is not valid Unicode: it contains a lone surrogate") from None
+        self._handle(event)
 
     def set_health(self, health: HealthChangeRequested) -> None:
         """Publish the application's health. If the application is still stalled, the watchdog will override it."""

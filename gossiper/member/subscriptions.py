@@ -107,11 +107,6 @@ class ItemQueue(Generic[T]):
             items.append(item)
         return None if not items and self._is_exhausted() else items
 
-    @property
-    def is_closed(self) -> bool:
-        """True if the iterator accepts no further items."""
-        return self._closed
-
     def close(self) -> None:
         """Stop accepting items. Items that are already queued can still be read. This method is idempotent."""
         self._closed = True
@@ -150,7 +145,7 @@ class Subscription(ItemQueue[Event]):
     single ``EventsMissed`` reports their number. A subscription supports only one consumer.
     """
 
-    def __init__(self, snapshot: Iterable[Event] = ()) -> None:
+    def __init__(self, snapshot: Iterable[Event]) -> None:
         super().__init__()
         self._items.extend(snapshot)
         self._capacity = EVENT_QUEUE_MAX + len(self._items)

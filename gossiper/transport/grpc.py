@@ -165,7 +165,6 @@ class GrpcTransport:
         metrics: The node's metrics.
         services: Functions that add the application's own services. Each receives the server before it starts.
         tls: The credentials that callers must match, or None for plaintext.
-        channels_max: The maximum number of open channels. Beyond this, the least recently used ones are closed.
         get_aliases: A function that returns the DNS names from which a seed's address was resolved. The certificate
             of the seed may be valid for one of them instead of the address.
     """
@@ -177,7 +176,6 @@ class GrpcTransport:
         metrics: GossipMetrics,
         services: Sequence[Callable[[grpc.aio.Server], None]] = (),
         tls: Tls | None = None,
-        channels_max: int = limits.CHANNELS_MAX,
         get_aliases: Callable[[str], Sequence[str]] = lambda _endpoint: (),
     ) -> None:
         self._listen = listen
@@ -190,13 +188,13 @@ class GrpcTransport:
         self._server: grpc.aio.Server | None = None
         self._notices: Notices | None = None
         self._channels = Channels(
-            tls, _PeerChannel, channels_max=channels_max, get_aliases=get_aliases, **_CHANNEL_OPTIONS
+            tls, _PeerChannel, channels_max=limits.CHANNELS_MAX, get_aliases=get_aliases, **_CHANNEL_OPTIONS
         )
         # Direct calls have their own connections, so that gossip never waits behind a large request.
         self._call_channels = Channels(
             tls,
             lambda channel: channel.unary_unary(f"/{_CALL_SERVICE_NAME}/Call"),
-            channels_max=channels_max,
+            channels_max=limits.CHANNELS_MAX,
             get_aliases=get_aliases,
             min_reconnect_backoff_ms=_CALL_CONNECT_MS,
             **_CHANNEL_OPTIONS,

@@ -435,7 +435,7 @@ def test_saved_and_unknown_endpoints_are_explained() -> None:
     explanation = explain_endpoint(cluster)
     assert explanation.reason is Reason.SAVED_PEER_ONLY
     assert (explanation.host_id, explanation.generation) == ("host-c", 1_600_000_000)
-    assert resolve_endpoint(cluster.engines[A], "host-c") == C
+    assert resolve_endpoint(cluster.engines[A], "host-c", History()) == C
     unknown = explain_endpoint(cluster, "10.0.0.22:7000")
     assert get_verdict(unknown).startswith("10.0.0.22:7000 is UNKNOWN: ")
     assert unknown.liveness is None
@@ -576,11 +576,11 @@ def test_endpoint_is_resolved_by_address_host_id_or_host_name() -> None:
         f"host-{C}": C,
         "unknown.example": "unknown.example",
     }.items():
-        assert resolve_endpoint(engine, name) == endpoint
+        assert resolve_endpoint(engine, name, History()) == endpoint
     with pytest.raises(ValueError, match=r"10\.0\.0\.2:7000.*10\.0\.0\.2:7001"):
-        resolve_endpoint(engine, "10.0.0.2")
+        resolve_endpoint(engine, "10.0.0.2", History())
     with pytest.raises(ValueError, match="'a b'"):
-        resolve_endpoint(engine, "a b")
+        resolve_endpoint(engine, "a b", History())
 
 
 def test_durations_and_sparklines_are_formatted() -> None:

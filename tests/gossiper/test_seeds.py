@@ -392,7 +392,9 @@ def test_sources_are_reloaded_every_interval_with_jitter(
 
     async def scenario() -> None:
         seeds = make_seeds(f"file:{path}")
-        reload_task = asyncio.create_task(seeds.run())
+        reload_task = asyncio.create_task(seeds.run(is_alone=lambda: False))
+        await asyncio.sleep(100)
+        times.clear()  # The first reloads are more frequent.
         await asyncio.sleep(1000)
         path.write_text("nowhere")
         await asyncio.sleep(600)

@@ -31,9 +31,10 @@ def test_limiter_logs_one_line_per_key_and_interval(caplog: pytest.LogCaptureFix
     assert limiter.acquire("b") == 0
 
 
-def test_limiter_bounds_memory_and_output_for_many_distinct_keys() -> None:
+def test_limiter_bounds_memory_and_output_for_many_distinct_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peerkit.logs.LOG_KEYS_MAX", 10)
     now = 0.0
-    limiter = LogLimiter(lambda: now, keys_max=10)
+    limiter = LogLimiter(lambda: now)
     assert [limiter.acquire(number) for number in range(100)] == [0] * 10 + [None] * 90
     now = 60.0
     assert limiter.acquire("another") == 0

@@ -63,11 +63,6 @@ def issue_ca(name: str, issuer: KeyPair | None = None, **options: Any) -> KeyPai
     return issue(issuer, subject=f"CN={name}", **{"hosts": (), "is_ca": True, "hours": (-1000, 1000), **options})
 
 
-def load_key_pair(directory: Path) -> KeyPair:
-    key = serialization.load_pem_private_key((directory / "tls.key").read_bytes(), None)
-    return KeyPair(x509.load_pem_x509_certificate((directory / "tls.crt").read_bytes()), key)
-
-
 def make_key_usage(*names: str) -> x509.KeyUsage:
     fields = (
         *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),

@@ -741,8 +741,11 @@ async def test_server_without_the_gossip_service_rejects_the_call(grpc_harness: 
         await server.stop(None)
 
 
-async def test_least_recently_used_channel_is_evicted_at_the_limit(grpc_harness: GrpcHarness) -> None:
-    client, _, metrics = await grpc_harness.start(channels_max=2)
+async def test_least_recently_used_channel_is_evicted_at_the_limit(
+    grpc_harness: GrpcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CHANNELS_MAX", 2)
+    client, _, metrics = await grpc_harness.start()
     servers = [(await grpc_harness.start())[1] for _ in range(3)]
     for server in (servers[0], servers[1], servers[0], servers[2]):
         await client.send(server, ACK2, TIMEOUT_SECONDS)
@@ -759,8 +762,11 @@ async def test_channel_to_an_unavailable_peer_is_closed(grpc_harness: GrpcHarnes
     assert metrics.value("gossiper_channels") == 0
 
 
-async def test_channel_with_an_in_flight_call_is_not_evicted(grpc_harness: GrpcHarness) -> None:
-    client, _, _ = await grpc_harness.start(channels_max=1)
+async def test_channel_with_an_in_flight_call_is_not_evicted(
+    grpc_harness: GrpcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CHANNELS_MAX", 1)
+    client, _, _ = await grpc_harness.start()
     _, healthy, _ = await grpc_harness.start()
     hanging = await grpc_harness.start_hanging_peer()
     slow = asyncio.create_task(client.send(hanging, SYN, 0.5))
