@@ -19,16 +19,14 @@ from gossiper.config import GossipConfig
 from gossiper.core.application_states import SILENT_STATUSES
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
-from gossiper.core.endpoints import canonical_endpoint
 from gossiper.core.events import Event
-from gossiper.core.messages import EchoReply, EchoRequest, Liveness, UserEvent
+from gossiper.core.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,
     DeliveryError,
     LifecycleError,
     LocalStateError,
     PublishError,
-    TransportError,
     UnreachableError,
 )
 from gossiper.member import arguments
@@ -36,7 +34,6 @@ from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import DirectCalls
 from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
-from gossiper.member.peer_views import collect_opinions
 from gossiper.member.protocol_loop import (
     ProtocolLoop,
     check_not_forked,
@@ -56,7 +53,7 @@ from gossiper.transport.base import Transport
 if TYPE_CHECKING:
     import grpc.aio
 
-    from gossiper.explain.explanation import Explanation, ProbeResult
+    from gossiper.explain.explanation import Explanation
 
 #: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
 SETTLED_POLLS_MIN: Final = 3
@@ -610,23 +607,10 @@ class AsyncGossiper(GossiperBase):
             NotRunningError: The gossiper has not been started.
         """
         # Most members never explain anything, so they should not pay for this import.
-        from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint  # noqa: PLC0415
+        from gossiper.member.peer_views import explain_endpoint  # noqa: PLC0415
 
-        runner = self._runner
         timeout_seconds = arguments.check_seconds("timeout_seconds", timeout_seconds, allow_zero=False)
-        name = resolve_endpoint(runner.engine, arguments.check_text("endpoint", endpoint), runner.recorder.changes)
-        # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
-        # timeout.
-        explanation = explain(runner.engine, runner.recorder, name, runner.clock())
-        if not runner.running or not _has_port(name):
-            return explanation
-        probe = asyncio.create_task(self._probe(name, timeout_seconds))
-        try:
-            opinions = await collect_opinions(runner, name, timeout_seconds)
-            probe_result = await probe
-        finally:
-            probe.cancel()
-        return add_remote_results(explanation, probe_result, opinions)
+        return await explain_endpoint(self._runner, arguments.check_text("endpoint", endpoint), timeout_seconds)
 
     def cut_off(self, *, cut: bool = True) -> None:
         """Simulate a network failure that isolates this node's gossip, for demonstrations and drills.
@@ -643,27 +627,6 @@ class AsyncGossiper(GossiperBase):
         if not isinstance(self._runner.transport, GrpcTransport):
             raise LifecycleError("cut_off() requires the gRPC transport; in tests, cut links on the MemoryNetwork")
         self._runner.transport.cut_off = cut
-
-    async def _probe(self, endpoint: str, timeout_seconds: float) -> ProbeResult | None:
-        """Probe ``endpoint`` without changing the engine's state. Return None if the endpoint is this node."""
-        from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, ProbeResult  # noqa: PLC0415 - see explain()
-
-        if endpoint == self.endpoint:
-            return None
-        view = self.member(endpoint)
-        request = EchoRequest(self._runner.engine.state.sender, 0 if view is None else view.generation)
-        if view is None or not view.alive:
-            # Only a new connection attempt reports why the endpoint is unreachable.
-            await self._runner.transport.disconnect(endpoint)
-        try:
-            reply = await self._runner.calls.call(endpoint, request, timeout_seconds)
-        except TransportError as error:
-            if error.reason == "refused" and error.retriable:
-                return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
-            return ProbeResult(succeeded=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
-        if isinstance(reply, EchoReply) and reply.sender.endpoint == endpoint:
-            return ProbeResult(succeeded=True)
-        return ProbeResult(succeeded=False, reason="mismatch: a different node replied at that address")
 
 
 def _make_blocking(
@@ -894,12 +857,3 @@ class Gossiper(GossiperBase):
     enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)
     reload_seeds = _make_blocking(AsyncGossiper.reload_seeds)
     explain = _make_blocking(AsyncGossiper.explain)
-
-
-def _has_port(name: str) -> bool:
-    """Return True if ``name`` is a full ``host:port``. A host without a port cannot be probed."""
-    try:
-        canonical_endpoint(name)
-    except ValueError:
-        return False
-    return True

@@ -9,13 +9,63 @@ import asyncio
 from contextlib import suppress
 
 from gossiper.core.detection.opinions import find_non_live_members
-from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
+from gossiper.core.endpoints import canonical_endpoint
+from gossiper.core.messages import EchoReply, EchoRequest, Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.errors import TransportError
+from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
+from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
 from gossiper.limits import VIEW_REQUESTS_IN_FLIGHT_MAX
 from gossiper.member.runner import ProtocolRunner
 
 
-async def collect_opinions(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) -> tuple[Opinion, ...]:
+async def explain_endpoint(runner: ProtocolRunner, name: str, timeout_seconds: float) -> Explanation:
+    """Explain the liveness of the endpoint that ``name`` stands for, with a fresh probe and the opinions of peers."""
+    name = resolve_endpoint(runner.engine, name, runner.recorder.changes)
+    # Take the local snapshot first. The answers describe this moment, even if collecting them takes until the
+    # timeout.
+    explanation = explain(runner.engine, runner.recorder, name, runner.clock())
+    if not runner.running or not _has_port(name):
+        return explanation
+    probe = asyncio.create_task(_probe(runner, name, timeout_seconds))
+    try:
+        opinions = await _collect_opinions(runner, name, timeout_seconds)
+        probe_result = await probe
+    finally:
+        probe.cancel()
+    return add_remote_results(explanation, probe_result, opinions)
+
+
+def _has_port(name: str) -> bool:
+    """Return True if ``name`` is a full ``host:port``. A host without a port cannot be probed."""
+    try:
+        canonical_endpoint(name)
+    except ValueError:
+        return False
+    return True
+
+
+async def _probe(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) -> ProbeResult | None:
+    """Probe ``endpoint`` without changing the engine's state. Return None if the endpoint is this node."""
+    state = runner.engine.state
+    if endpoint == state.endpoint:
+        return None
+    member = state.table.get(endpoint)
+    request = EchoRequest(state.sender, 0 if member is None else member.generation)
+    if member is None or not member.is_alive:
+        # Only a new connection attempt reports why the endpoint is unreachable.
+        await runner.transport.disconnect(endpoint)
+    try:
+        reply = await runner.calls.call(endpoint, request, timeout_seconds)
+    except TransportError as error:
+        if error.reason == "refused" and error.retriable:
+            return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
+        return ProbeResult(succeeded=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
+    if isinstance(reply, EchoReply) and reply.sender.endpoint == endpoint:
+        return ProbeResult(succeeded=True)
+    return ProbeResult(succeeded=False, reason="mismatch: a different node replied at that address")
+
+
+async def _collect_opinions(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) -> tuple[Opinion, ...]:
     """Return the opinion that each other live peer has of ``endpoint``, sorted by peer."""
     replies = await _ask_live_peers(runner, endpoint, timeout_seconds)
     return tuple(
