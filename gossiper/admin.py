@@ -154,13 +154,12 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
         self._operation_task = None
         # Retrieve the exception here too, because the client may have disconnected.
         error = None if task.cancelled() else task.exception()
-        outcome = (
-            "done"
-            if error is None
-            else f"rejected: {error}"
-            if isinstance(error, LifecycleError)
-            else f"failed: {error}"
-        )
+        if error is None:
+            outcome = "done"
+        elif isinstance(error, LifecycleError):
+            outcome = f"rejected: {error}"
+        else:
+            outcome = f"failed: {error}"
         logger.info("operation=%s %s", task.get_name(), outcome)
 
     # -- queries -----------------------------------------------------------------------------------------------------

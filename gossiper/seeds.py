@@ -250,7 +250,9 @@ def _parse_name(text: str, port_text: str) -> tuple[str, int]:
     name, port = parse_endpoint(*_parse_seeds(canonical_endpoint(f"{text.removesuffix('.')}:{port_text}")))
     if ":" in name or name.replace(".", "").isdigit():
         raise ValueError(f"{name} is an IP address and needs no DNS lookup; specify it directly as address:port")
-    return name + "." * text.endswith("."), port
+    if text.endswith("."):
+        name += "."
+    return name, port
 
 
 async def _read_file(path: Path) -> list[str]:

@@ -253,10 +253,11 @@ class _BackgroundCache:
         Pass ``changed=True`` if the underlying data may have changed, which reduces the maximum age to a quarter.
         """
         with self._lock:
-            self._is_stale |= changed
-            if not self._is_refreshing and time.monotonic() >= self._refreshed_at + max_age_seconds * (
-                _STALE_REFRESH_FACTOR if self._is_stale else 1
-            ):
+            if changed:
+                self._is_stale = True
+            if self._is_stale:
+                max_age_seconds *= _STALE_REFRESH_FACTOR
+            if not self._is_refreshing and time.monotonic() >= self._refreshed_at + max_age_seconds:
                 self._is_refreshing, self._is_stale = True, False
                 threading.Thread(target=self._refresh, name="web page", daemon=True).start()
             return self._cached_json

@@ -96,8 +96,8 @@ class RequestGuard:
             _log_limiter.log(logger, logging.WARNING, self._setting, "rejected an HTTP request: %s", reason)
             return reason
         is_cross_site = environ.get("HTTP_SEC_FETCH_SITE", "none") not in {"none", "same-origin"}
-        is_link = environ.get("HTTP_SEC_FETCH_MODE") == "navigate"
-        is_link &= environ.get("HTTP_SEC_FETCH_DEST", "document") == "document"  # A frame navigates too.
+        is_document = environ.get("HTTP_SEC_FETCH_DEST", "document") == "document"  # A frame navigates too.
+        is_link = environ.get("HTTP_SEC_FETCH_MODE") == "navigate" and is_document
         return "cross-site request; open this page directly" if is_cross_site and not is_link else ""
 
 

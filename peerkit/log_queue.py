@@ -53,12 +53,10 @@ class _LogQueue:
                 emit()
             del emit  # an exception keeps its frames alive
 
-    def mark(self) -> list[None]:
-        """Return a list that stays empty until the records that are queued now have been emitted."""
-        done: list[None] = []
-        if self.thread is None:
-            return [None]
-        self.items.put(partial(done.append, None))
+    def mark(self) -> threading.Event:
+        """Return an event that is set once the records that are queued now have been emitted."""
+        done = threading.Event()
+        self.items.put(done.set)
         return done
 
 
@@ -115,14 +113,13 @@ async def flush_logs() -> None:
 
     if is_deferring():
         done, deadline = _queue.mark(), time.monotonic() + LOG_WAIT_SECONDS_MAX
-        while not done and time.monotonic() < deadline:  # noqa: ASYNC110 - the log thread may outlive this loop
+        while not done.is_set() and time.monotonic() < deadline:  # noqa: ASYNC110 - the log thread may outlive this loop
             await asyncio.sleep(_POLL_SECONDS)
 
 
 def _flush_at_exit() -> None:
-    done, deadline = _queue.mark(), time.monotonic() + LOG_WAIT_SECONDS_MAX
-    while not done and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
+    if _queue.thread is not None:
+        _queue.mark().wait(LOG_WAIT_SECONDS_MAX)
 
 
 def _divert_record(record: logging.LogRecord) -> bool:

@@ -56,5 +56,6 @@ def _check_structure(value: object, depth_left: int) -> None:
     # The json module would silently convert other keys to strings.
     if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
         raise TypeError("the keys of a dictionary in a value must be strings")
-    for item in value.values() if isinstance(value, dict) else value:
+    items = value.values() if isinstance(value, dict) else value
+    for item in items:
         _check_structure(item, depth_left - 1)

@@ -157,8 +157,7 @@ class _Collector:
             reason=reason,
             since_seconds=self._get_verdict_age(),
             gossip_disabled_seconds=self._get_age(self.recorder.last_round_at) if self.engine.stopped else None,
-            generation=(view.generation if view else self.quarantined_generation or 0)
-            or (self.saved_peer.generation if self.saved_peer else 0),
+            generation=self._get_generation(),
             heartbeat=view.heartbeat if view else 0,
             status=view.status if view else "",
             host_id=self._get_host_id(),
@@ -231,6 +230,10 @@ class _Collector:
             return self._get_age(self.member.known_since)
         kinds = _CHANGE_KINDS_BY_REASON.get(self.reason, {"dead"})
         return next((change.age_seconds for change in reversed(self.changes) if change.kind in kinds), None)
+
+    def _get_generation(self) -> int:
+        generation = self.view.generation if self.view else self.quarantined_generation
+        return generation or (self.saved_peer.generation if self.saved_peer else 0)
 
     def _get_host_id(self) -> str | None:
         return (self.view.host_id if self.view else None) or (self.saved_peer.host_id if self.saved_peer else None)

@@ -107,12 +107,9 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
     width = min(max(width, WIDTH_MIN), WIDTH_MAX)
     verdict, advice = _get_verdict(explanation)
     sentences = [f"{explanation.endpoint} {verdict}. {advice}".rstrip()]
-    if (
-        explanation.host_id
-        and explanation.reason in _REMOVABLE_REASONS
-        and explanation.gossip_disabled_seconds is None
-        and not _is_isolated(explanation)
-    ):
+    # A node whose own view may be wrong must not advise the removal of a member that may be healthy.
+    has_current_view = explanation.gossip_disabled_seconds is None and not _is_isolated(explanation)
+    if explanation.host_id and explanation.reason in _REMOVABLE_REASONS and has_current_view:
         sentences.append(f"To remove it permanently: nodetool removenode {_sanitize(explanation.host_id)}")
     lines = [line for sentence in sentences for line in textwrap.wrap(sentence, width, break_on_hyphens=False)]
     for title, rows in (
@@ -378,8 +375,8 @@ def _describe_indirect_probes(probes: Sequence[HistoryEntry]) -> str:
 
 
 def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:
-    is_convicted = explanation.liveness is Liveness.DOWN and explanation.since_seconds is not None
-    is_convicted &= explanation.reason is not Reason.NEVER_ANSWERED
+    has_gone_down = explanation.liveness is Liveness.DOWN and explanation.since_seconds is not None
+    is_convicted = has_gone_down and explanation.reason is not Reason.NEVER_ANSWERED
     phi = f"over {_DISPLAYED_PHI_MAX:g}" if level.phi > _DISPLAYED_PHI_MAX else f"{level.phi:.1f}".removesuffix(".0")
     threshold_text = (
         f"the threshold is {level.threshold:g}, reached after {format_duration(level.base_timeout_seconds)}"
@@ -390,7 +387,8 @@ def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int)
     elif level.timeout_seconds > level.base_timeout_seconds:
         threshold_text += f"; this node currently waits for {format_duration(level.timeout_seconds)}"
     silence_text = format_duration(level.silence_seconds)
-    yield "Phi", f"{phi} after {silence_text} of silence{', when it went DOWN' * is_convicted}; {threshold_text}"
+    moment_text = ", when it went DOWN" if is_convicted else ""
+    yield "Phi", f"{phi} after {silence_text} of silence{moment_text}; {threshold_text}"
     if level.silence_curve:
         legend = f"  silence (full block: {format_duration(level.timeout_seconds)})"
         # Show as many of the most recent rounds as fit on the line.
@@ -410,7 +408,9 @@ def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     if health is None:
         return
     if health.is_overloaded:
-        waiting_text = f" and waits {health.timeout_multiplier:g} times as long" * (health.timeout_multiplier > 1)
+        waiting_text = (
+            f" and waits {health.timeout_multiplier:g} times as long" if health.timeout_multiplier > 1 else ""
+        )
         yield "This node", f"is overloaded, so it gossips less{waiting_text}: {health.reason}"
     elif health.timeout_multiplier > 1:
         yield "This node", f"may be unhealthy, so it waits {health.timeout_multiplier:g} times as long: {health.reason}"

@@ -70,7 +70,7 @@ def check_number(name: str, value: object) -> float:
 def check_seconds(name: str, value: object, *, allow_zero: bool = True) -> float:
     """Return ``value`` as a float if it is a duration in seconds."""
     seconds = check_number(name, value)
-    if seconds < 0 or not (seconds or allow_zero):
+    if seconds < 0 or (seconds == 0 and not allow_zero):
         raise ValueError(f"{name} must be {'at least' if allow_zero else 'above'} 0, got {seconds:g}")
     return seconds
 

@@ -159,9 +159,11 @@ class AsyncGossiper(GossiperBase):
         """Stop the gossiper, unless this is a forked child that is exiting."""
         if is_forked():
             return
-        # The error is logged too, and must not hide an exception of the application.
-        with contextlib.suppress(*(DeliveryError,) if error_type else ()):
+        try:
             await self.stop()
+        except DeliveryError:
+            if error_type is None:  # It is logged too, and must not hide an exception of the application.
+                raise
 
     async def start(self) -> None:
         """Join the cluster: load or create the identity, open the port, contact the seeds and start gossiping.
@@ -515,8 +517,7 @@ class AsyncGossiper(GossiperBase):
         runner = self._runner
         while runner.running and not runner.engine.stopped and not runner.engine.rumours.has_room:  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(BATCH_SECONDS)
-        endpoint = self.endpoint if runner.running else ""
-        runner.execute(Broadcast(UserEvent(endpoint, name, payload)))
+        runner.execute(Broadcast(UserEvent(self.endpoint, name, payload)))
 
     @_in_protocol_loop
     async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
@@ -693,9 +694,11 @@ class Gossiper(GossiperBase):
         """Stop the gossiper, unless this is a forked child that is exiting."""
         if is_forked():
             return
-        # The error is logged too, and must not hide an exception of the application.
-        with contextlib.suppress(*(DeliveryError,) if error_type else ()):
+        try:
             self.stop()
+        except DeliveryError:
+            if error_type is None:  # It is logged too, and must not hide an exception of the application.
+                raise
 
     def report_progress(self, *, within_seconds: float = 10.0) -> None:
         """Reset the application watchdog to signal that the application is making progress. This method does not block.

@@ -11,6 +11,7 @@ import inspect
 import math
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -63,7 +64,7 @@ class _Job:
 _current_call: Final[ContextVar[tuple[_Job | None, Execution | None]]] = ContextVar("call", default=(None, None))
 
 
-class _Jobs:
+class _Jobs(ABC):
     """The jobs of one member, which can be added before or after it starts."""
 
     is_async: bool
@@ -161,8 +162,9 @@ class _Jobs:
         self._runner.execute(request)
         return queue
 
+    @abstractmethod
     def _spawn(self, job: _Job, source: Subscription | RunQueue) -> None:
-        raise NotImplementedError
+        """Start the thread or task that calls the function of ``job`` for each item of ``source``."""
 
     def _stop_scheduling(self) -> None:
         """Start no further run, and end the functions that would not return by themselves."""

@@ -247,7 +247,8 @@ def log_event(event: Event) -> None:
         details = f" reason={event.reason}"
         if isinstance(event, EndpointDead) and event.reason == "convicted":
             count = len(event.observers)
-            details = f": {count} monitor{'s' * (count != 1)} got no reply" if count else ": its heartbeats stopped"
+            noun = "monitor" if count == 1 else "monitors"
+            details = f": {count} {noun} got no reply" if count else ": its heartbeats stopped"
     elif isinstance(event, EndpointRemoved):
         details = f" by={event.removed_by}"
     elif isinstance(event, EndpointReplaced):

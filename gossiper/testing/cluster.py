@@ -454,7 +454,8 @@ def _check_function(name: str, value: object) -> None:
 
 def _list_endpoints(argument: str, side: Side) -> set[str]:
     endpoints = set()
-    for node in side if isinstance(side, Iterable) and not isinstance(side, str) else [side]:
+    nodes = side if isinstance(side, Iterable) and not isinstance(side, str) else [side]
+    for node in nodes:
         if not isinstance(node, GossiperBase | str):
             raise TypeError(f"{argument} must consist of gossipers or endpoints, got {type(node).__name__}")
         endpoints.add(check_endpoint(argument, node) if isinstance(node, str) else node.endpoint)

@@ -305,11 +305,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             data = await (unverified_queue if is_unverified else verified_queue).read(context, abort)
             if data is grpc.aio.EOF and not method.request_streaming:
                 await self._reject(name, context, "the request is missing or too large")
-            if (
-                is_unverified
-                and context in budget
-                and time.monotonic() < self._penalized_until.get(get_peer_host(context.peer()), 0.0)
-            ):
+            if is_unverified and context in budget and self._is_penalized(context.peer()):
                 await self._reject(name, context, "a recent request was malformed; retry in 1 s", _RETRY_STATUS)
             return data
 
@@ -360,6 +356,9 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )
         return make_handler(behavior, None, method.response_serializer)
+
+    def _is_penalized(self, connection: str) -> bool:
+        return time.monotonic() < self._penalized_until.get(get_peer_host(connection), 0.0)
 
     def _mark_verified(self, connection: str) -> None:
         self._verified_connections[connection] = None

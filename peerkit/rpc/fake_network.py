@@ -306,7 +306,10 @@ class MemoryNetwork:
         """
         self._servers.pop(endpoint, None)
         self._deferred_actions.pop(endpoint, None)
-        (self._powered_off_endpoints.add if host else self._powered_off_endpoints.discard)(endpoint)
+        if host:
+            self._powered_off_endpoints.add(endpoint)
+        else:
+            self._powered_off_endpoints.discard(endpoint)
         self.connections -= {link for link in self.connections if endpoint in link}
         for fail, (source, target) in list(self._calls.items()):
             if source == endpoint or (target == endpoint and not host):
