@@ -217,7 +217,7 @@ class ProtocolRunner:
 
     @property
     def engine(self) -> GossipEngine:
-        """The gossip engine. Its state may be read at any time.
+        """The gossip engine. Other threads must read its state through ``access``.
 
         Raises:
             NotRunningError: Startup has not completed.

@@ -72,8 +72,8 @@ class Transport(Protocol):
 
         Raises:
             TransportError: If the request fails or times out. Its ``reason`` is ``deadline``, ``unavailable``,
-                ``connection_refused``, ``refused`` (the peer rejected the request), ``wrong_receiver``, ``malformed``
-                or ``too_large``.
+                ``connection_refused``, ``refused`` (the peer rejected the request), ``wrong_receiver``, ``malformed``,
+                ``untrusted`` or ``too_large``.
         """
         ...
 

@@ -1,4 +1,4 @@
-"""Implements the gossip transport over ``grpc.aio``, with one listener and one long-lived channel per peer.
+"""Implements the gossip transport over ``grpc.aio``, with one listener and separate channels for direct calls.
 
 gRPC passes the raw bytes through, so that everything a peer sends is validated and counted in one place. For the
 effects of a fork, see :mod:`peerkit.forks`.

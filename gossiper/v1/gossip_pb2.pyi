@@ -603,7 +603,7 @@ class Receipt(_message.Message):
 
     UPDATED_COUNT_FIELD_NUMBER: _builtins.int
     updated_count: _builtins.int
-    """The number of endpoint states that were new to the receiver. If it is 0, the sender should stop spreading them."""
+    """The number of endpoint states that were new to the receiver. The sender uses it only for a metric."""
     def __init__(
         self,
         *,

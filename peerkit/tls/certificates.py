@@ -2,7 +2,7 @@
 
 Each cluster has its own certificate authority (CA). A certificate holder has a directory with three files, named as in
 a Kubernetes TLS Secret: ``ca.crt`` (the trusted CAs), ``tls.crt`` and ``tls.key``. The certificate identifies its
-holder as ``spiffe://CLUSTER/node/HOST_ID``, ``spiffe://CLUSTER/client/NAME`` or ``spiffe://CLUSTER/operator/NAME``.
+holder as ``spiffe://CLUSTER/node/NAME``, ``spiffe://CLUSTER/client/NAME`` or ``spiffe://CLUSTER/operator/NAME``.
 
 ``peerkit.tls.ca`` creates these files. Other tools may put intermediate CAs after the certificate in ``tls.crt``.
 An optional fourth file is the deny list (see :mod:`peerkit.tls.deny_list`).
