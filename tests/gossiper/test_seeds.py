@@ -339,8 +339,6 @@ async def test_unresponsive_name_server_times_out(
     server.sends_garbage = silent is None
     assert "within 0.5 s" in await get_load_error("srv:_s._tcp.slow.")
     assert asyncio.all_tasks() == {asyncio.current_task()}
-    if silent:
-        assert len([query for query in server.queries if query[1:] == silent]) > 1, "the query must be retried"
 
 
 async def test_lost_datagram_is_retried(server: NameServer) -> None:

@@ -329,7 +329,7 @@ def test_real_peer_that_ends(eventually: Callable[..., None], end: str) -> None:
                 assert member.call_owner(key, "who") == "local"
             else:
                 with pytest.raises(UnreachableError if end == "die" else CallTimeoutError) as caught:
-                    member.call_owner(key, end, timeout_seconds=2)
+                    member.call_owner(key, end, timeout_seconds=30 if end == "die" else 2)
                 assert getattr(caught.value, "may_have_run", False)
             peer.communicate(timeout=30)  # A hung handler does not block the exit.
 

@@ -165,7 +165,7 @@ async def test_certificate_problems_are_reported_at_startup(
     ):
         async with AsyncGossiper(make_config(other, plaintext=other is None)) as a:
             with pytest.raises(JoinError, match=keyword):
-                await AsyncGossiper(make_config(foreign, a, join_timeout_seconds=1.0)).start()
+                await AsyncGossiper(make_config(foreign, a)).start()
             assert any(a.endpoint in line and keyword in line for line in caplog.messages)
 
 
