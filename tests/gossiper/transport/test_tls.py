@@ -166,7 +166,7 @@ async def test_certificate_problems_are_reported_at_startup(
         async with AsyncGossiper(make_config(other, plaintext=other is None)) as a:
             with pytest.raises(JoinError, match=keyword):
                 await AsyncGossiper(make_config(foreign, a)).start()
-            assert any(a.endpoint in line and keyword in line for line in caplog.messages)
+            await wait_until(lambda: any(a.endpoint in line and keyword in line for line in caplog.messages))  # noqa: B023 - awaited within the iteration
 
 
 async def test_endpoints_outside_allowed_networks_are_ignored() -> None:
