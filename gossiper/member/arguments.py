@@ -28,12 +28,6 @@ def reject_type(name: str, value: object, expected: str) -> NoReturn:
     raise TypeError(f"{name} must be {expected}, got {type(value).__name__}{advice}")
 
 
-def check_type(name: str, value: object, expected: type, description: str) -> None:
-    """Check that ``value`` is an instance of ``expected``."""
-    if not isinstance(value, expected):
-        reject_type(name, value, description)
-
-
 def check_text(name: str, value: object, error: type[Exception] = ValueError) -> str:
     """Return ``value`` if it is a string that can be encoded as UTF-8. A lone surrogate raises ``error``."""
     if not isinstance(value, str):
@@ -76,7 +70,7 @@ def check_number(name: str, value: object) -> float:
 def check_seconds(name: str, value: object, *, allow_zero: bool = True) -> float:
     """Return ``value`` as a float if it is a duration in seconds."""
     seconds = check_number(name, value)
-    if seconds < 0 or not (seconds or allow_zero):
+    if seconds < 0 or (seconds == 0 and not allow_zero):
         raise ValueError(f"{name} must be {'at least' if allow_zero else 'above'} 0, got {seconds:g}")
     return seconds
 

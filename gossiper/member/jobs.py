@@ -11,6 +11,7 @@ import inspect
 import math
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -32,7 +33,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
-from peerkit.tasks import finish_or_cancel, is_async_callable
+from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate
 
 logger = get_logger(__name__)
 
@@ -54,12 +55,16 @@ class _Job:
     def name(self) -> str:
         return "event callback" if self.role is None else f"job {self.role!r}"
 
+    def log_failure(self, error: BaseException) -> None:
+        with deferred_logging():
+            logger.error("the %s raised an exception", self.name, exc_info=error)
+
 
 #: The job whose function is running in this thread or task, and its call unless it is an event callback.
 _current_call: Final[ContextVar[tuple[_Job | None, Execution | None]]] = ContextVar("call", default=(None, None))
 
 
-class _Jobs:
+class _Jobs(ABC):
     """The jobs of one member, which can be added before or after it starts."""
 
     is_async: bool
@@ -157,8 +162,9 @@ class _Jobs:
         self._runner.execute(request)
         return queue
 
+    @abstractmethod
     def _spawn(self, job: _Job, source: Subscription | RunQueue) -> None:
-        raise NotImplementedError
+        """Start the thread or task that calls the function of ``job`` for each item of ``source``."""
 
     def _stop_scheduling(self) -> None:
         """Start no further run, and end the functions that would not return by themselves."""
@@ -185,11 +191,6 @@ class _Jobs:
         if not execution.is_finished:
             execution.is_finished = True
             self._loop.call(self._runner.report, RunFinished(job.role or "", outcome))
-
-    def _report_failure(self, job: _Job, error: BaseException) -> None:
-        self._runner.metrics.increment("gossiper_job_failures_total")
-        with deferred_logging():
-            logger.error("the %s raised an exception", job.name, exc_info=error)
 
 
 class ThreadJobs(_Jobs):
@@ -224,7 +225,7 @@ class ThreadJobs(_Jobs):
                 result.close()
                 raise TypeError("it returned a coroutine, which Gossiper cannot await; use AsyncGossiper")  # noqa: TRY301
         except BaseException as error:  # noqa: BLE001 - Even SystemExit must not leave a leader that does nothing.
-            self._report_failure(job, error)
+            job.log_failure(error)
             return False
         return True
 
@@ -285,14 +286,15 @@ class TaskJobs(_Jobs):
 
     async def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
         _current_call.set((job, execution))
+        task = asyncio.current_task()
         try:
             if isinstance(result := job.function(argument), Awaitable):
                 await result
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - The job must run again.
-            # A cancellation that comes from something that the function awaited is a failure of the function.
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise asyncio.CancelledError from None
-            self._report_failure(job, error)
+        except BaseException as error:
+            # A job may run for hours. The program must still end if its handler of SIGTERM calls sys.exit() meanwhile.
+            if isinstance(error, SystemExit) or must_propagate(error, task):
+                raise
+            job.log_failure(error)
             return False
         return True
 
@@ -320,7 +322,9 @@ class TaskJobs(_Jobs):
     async def _execute(self, job: _Job, execution: Execution) -> None:
         has_succeeded = False
         try:
-            has_succeeded = await self._call(job, execution.argument, execution)
+            # The function has a task of its own, because before Python 3.13 a failed TaskGroup leaves its parent task
+            # marked as cancelled. A run that has succeeded would then be repeated.
+            has_succeeded = await asyncio.create_task(self._call(job, execution.argument, execution))
         finally:
             # A function that catches its cancellation and returns has not done its work either.
             task = asyncio.current_task()
@@ -358,9 +362,7 @@ def check_role(role: str) -> None:
         TypeError: ``role`` is not a string.
         ValueError: ``role`` is empty, too long or not printable.
     """
-    if not isinstance(role, str):
-        raise TypeError(f"role must be a str, got {type(role).__name__}")
-    if not is_valid_role(role):
+    if not is_valid_role(check_text("role", role)):
         raise ValueError(f"role must be {ROLE_SYNTAX}, got {role!r}")
 
 

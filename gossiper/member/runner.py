@@ -55,7 +55,7 @@ from gossiper.core.effects import (
 )
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import Event
-from gossiper.core.messages import PROTOCOL_VERSION, Liveness, Reply, Request, Sender
+from gossiper.core.messages import Liveness, Reply, Request
 from gossiper.core.quarantine import round_seen_time
 from gossiper.core.startup.identity import Inheritance
 from gossiper.core.versions import Now, next_generation
@@ -66,7 +66,6 @@ from gossiper.errors import (
     LocalStateError,
     NotRunningError,
     PeerProtocolError,
-    PublishError,
 )
 from gossiper.explain.recorder import Recorder
 from gossiper.member.calls import Calls
@@ -218,7 +217,7 @@ class ProtocolRunner:
 
     @property
     def engine(self) -> GossipEngine:
-        """The gossip engine. Its state may be read at any time.
+        """The gossip engine. Other threads must read its state through ``access``.
 
         Raises:
             NotRunningError: Startup has not completed.
@@ -237,8 +236,6 @@ class ProtocolRunner:
 
     async def start(self) -> None:
         """Join the cluster and start gossiping."""
-        if self._main_task is not None:
-            raise LocalStateError("this gossiper has already been started; create a new one")
         self.access.loop = asyncio.get_running_loop()
         main_task = self._main_task = asyncio.create_task(self._run(), name=f"gossiper {self.config.listen}")
         main_task.add_done_callback(lambda _: self._startup_done.set())
@@ -336,7 +333,9 @@ class ProtocolRunner:
         outcome = await self._search(engine)
         if isinstance(outcome, JoinError):
             raise outcome
-        request, result = await prepare_start(config, engine, outcome, identity, self.files)
+        request, result = await prepare_start(
+            config, engine, outcome, identity, self.files, has_seed_sources=self.seeds.has_sources
+        )
         self._handle(replace(request, gone_states=select_gone_states(saved_states)))
         self.started_at, self._startup_result = self.clock(), result
         self.metrics.add_source(self._collect_gauges)
@@ -451,8 +450,7 @@ class ProtocolRunner:
         if self.config.data_dir is None or self._peers_stored_at == round_seen_time(wall_seconds):
             return
         self._peers_stored_at = round_seen_time(wall_seconds)
-        config, generation = self.engine.config, self.engine.generation
-        sender = Sender(config.cluster_name, PROTOCOL_VERSION, config.endpoint, generation)
+        sender = self.engine.state.sender
         try:
             await asyncio.to_thread(self.files.store_peers, sender, collect_peer_states(self.engine, wall_seconds))
             await asyncio.to_thread(self.files.store_departures, self.engine.state.departures.all())
@@ -466,20 +464,21 @@ class ProtocolRunner:
 
     # -- application requests ----------------------------------------------------------------------------------------
 
+    def check_running(self) -> None:
+        """Raise ``NotRunningError`` if the runner has not been started or has stopped."""
+        if not self.running:
+            raise NotRunningError("the gossiper is not running")
+
     def execute(self, event: EngineEvent) -> None:
         """Pass a command from the application or an operator to the engine.
 
         Raises:
             NotRunningError: The runner has not been started or is stopping.
-            PublishError: A string in the command cannot be encoded as UTF-8.
             GossipError: The engine rejected the command. Nothing has changed.
         """
         if not self.running or self._stop_requested.is_set():
             raise NotRunningError("the gossiper is not running")
-        try:
-            self._handle(event)
-        except UnicodeEncodeError as error:
-            raise PublishError(f"{error.object!r} is not valid Unicode: it contains a lone surrogate") from None
+        self._handle(event)
 
     def set_health(self, health: HealthChangeRequested) -> None:
         """Publish the application's health. If the application is still stalled, the watchdog will override it."""
@@ -512,16 +511,14 @@ class ProtocolRunner:
 
     async def disable_gossip(self) -> None:
         """Announce a shutdown and stop gossiping, but keep the node running."""
-        if not self.running:
-            raise NotRunningError("the gossiper is not running")
+        self.check_running()
         await self._announce_shutdown()
         self._fail_pending_publishes("gossip was disabled before the values were published")
         self._raise_losses()
 
     async def enable_gossip(self) -> None:
         """Resume gossiping with a new generation, which is persisted before it is sent to any peer."""
-        if not self.running:
-            raise NotRunningError("the gossiper is not running")
+        self.check_running()
         engine = self.engine
         # A generation that was persisted just as gossip was disabled never took effect, but cannot be reused.
         stored_generation = (await asyncio.to_thread(self.files.load)).generation or 0
