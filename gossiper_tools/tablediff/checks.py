@@ -30,7 +30,6 @@ from gossiper_tools.tablediff.values import format_value
 RECHECKS_MAX: Final = 5
 #: The number of unsettled rows that a note names.
 _NAMED_ROWS_MAX: Final = 10
-EMPTY_SELECTION_NOTE: Final = "--where selects no row in either table"
 
 
 @dataclass(slots=True)
@@ -57,11 +56,13 @@ class TableCheck:
         unsettled: The rows that differed at the last check, but not yet at two checks in the same way.
         notes: What the user must know besides the counts.
         error: The error that ended the check.
+        expects_rows: Whether the result is undecided if no row is selected, which suggests a wrong condition.
     """
 
     def __init__(self, request: TableRequest, where: str | None, throttle: float = 1.0) -> None:
         self.request: Final = request
         self.selections: tuple[Selection, Selection]
+        self.expects_rows = where is not None
         self._where, self._throttle = where, throttle
         self._filtered_selections: tuple[Selection, Selection] | None = None
         self.reset()
@@ -80,16 +81,15 @@ class TableCheck:
         return self.error is not None or not len(self.unsettled.keys) or self._step_count > RECHECKS_MAX
 
     @property
-    def is_selection_empty(self) -> bool:
-        """Whether the user's condition selects no row, which is often a mistake."""
-        return self._where is not None and self.counts == (0, 0)
+    def _lacks_expected_rows(self) -> bool:
+        return self.expects_rows and self.counts == (0, 0)
 
     @property
     def outcome(self) -> Outcome:
         """The result of a check that has finished without an error."""
         if len(self.difference.keys):
             return Outcome.DIFFERENT
-        return Outcome.UNDECIDED if len(self.unsettled.keys) or self.is_selection_empty else Outcome.EQUAL
+        return Outcome.UNDECIDED if len(self.unsettled.keys) or self._lacks_expected_rows else Outcome.EQUAL
 
     def advance(self, pool: ConnectionPool) -> None:
         """Scan the tables, or recheck the unsettled rows. Only a ``ConnectionLostError`` is raised."""
@@ -117,8 +117,8 @@ class TableCheck:
         if pair is not filtered_pair:
             self.unsettled = pair.complete_difference(self.unsettled)
         self._note_matched_names()
-        if self.is_selection_empty:
-            self.notes.append(EMPTY_SELECTION_NOTE)
+        if self._lacks_expected_rows:
+            self.notes.append("--where selects no row in either table")
 
     def _recheck(self, pair: TablePair) -> None:
         stable, self.unsettled = pair.recheck(self.unsettled)

@@ -62,6 +62,7 @@ class TableJob(ABC):
         database: The database that is written.
         selection: The columns of the table that is written. It is available once the table ``is_compared``.
         difference: The rows that differed at the last comparison, with those of the source first.
+        outcome: The result of the last comparison.
         table_name: The table that is written, if that is known.
         reused_keys: The keys that are known to belong to another row in the target than in the source.
         missing_count: The number of rows that must be inserted before any row may be deleted.
@@ -78,6 +79,7 @@ class TableJob(ABC):
         self.source: Final = source
         self.selection: Selection
         self.difference = self._unsettled = TableDifference.union([])
+        self.outcome = Outcome.UNDECIDED
         self.table_name: TableName | None = None
         self.reused_keys: set[int] = set()
         self.missing_count = 0
@@ -110,15 +112,6 @@ class TableJob(ABC):
     def notes(self) -> list[str]:
         """The side effects and omissions that the user must know about."""
         return list(self.target.notes.values()) if self.has_target else []
-
-    @property
-    def outcome(self) -> Outcome:
-        """The state of the table at its last comparison."""
-        if self.error is not None:
-            return Outcome.SKIPPED
-        if len(self.difference.keys):
-            return Outcome.DIFFERENT
-        return Outcome.UNDECIDED if len(self._unsettled.keys) else Outcome.EQUAL
 
     @property
     def is_compared(self) -> bool:
@@ -165,12 +158,13 @@ class TableJob(ABC):
         self.database.refresh()
         self.source.refresh()
 
-    def record_comparison(self, difference: TableDifference, unsettled: TableDifference) -> None:
+    def record_comparison(self, difference: TableDifference, unsettled: TableDifference, outcome: Outcome) -> None:
         """Adopt the result of a comparison, and forget the rejections of the rows that have changed since the last."""
         if self.rejections:
             unchanged = set(self.difference.split_by_stability(difference)[0].keys.tolist())
             self.rejections = {key: rejection for key, rejection in self.rejections.items() if key in unchanged}
         self.difference = TableDifference(difference.first.sort_by_key(), difference.second.sort_by_key())
+        self.outcome = outcome
         self._unsettled, self._written_before_comparison = unsettled, self.counts.total()
 
     def has_fresh_differences(self) -> bool:

@@ -14,7 +14,7 @@ from gossiper_tools.tablediff.connections import ConnectionPool
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.dialects.target import WriteRequest
 from gossiper_tools.tablediff.difference import TableDifference
-from gossiper_tools.tablediff.errors import Rejection, TableRejectedError, TablesError
+from gossiper_tools.tablediff.errors import Outcome, Rejection, TableRejectedError, TablesError
 from gossiper_tools.tablediff.iblt import U64, Elements
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.runs import Run, TableRepair
@@ -79,7 +79,9 @@ class _UndoJob(TableJob):
             )
             restored_keys = np.array([key for key, saved in entries.items() if saved.is_restored], np.uint64)
             differences.append(TableDifference.from_elements(original, current).exclude_keys(restored_keys))
-        self.record_comparison(TableDifference.union(differences), TableDifference.union([]))
+        difference = TableDifference.union(differences)
+        outcome = Outcome.DIFFERENT if len(difference.keys) else Outcome.EQUAL
+        self.record_comparison(difference, TableDifference.union([]), outcome)
 
     def find_unmatched_keys(self) -> U64:
         return np.union1d(self.differing_keys, np.array(self._changed_keys, np.uint64))

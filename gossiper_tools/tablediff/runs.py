@@ -5,13 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from gossiper_tools.tablediff.applying import Applier
 from gossiper_tools.tablediff.checks import Progress
 from gossiper_tools.tablediff.dialects.target import Action
-from gossiper_tools.tablediff.errors import Outcome, Risk
+from gossiper_tools.tablediff.errors import Outcome, Risk, TablesError
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.undo_file import UndoFile
 
@@ -126,39 +126,30 @@ class Run(ABC, Generic[J]):
             keys = job.difference.keys.tolist() if self._apply else sorted(job.rejections)
             # One row for each distinct reason comes first, so that a frequent reason does not hide the others.
             examples = {job.rejections.get(key): key for key in reversed(keys)}
-            reported = list(dict.fromkeys((*sorted(examples.values()), *keys[:_REPORTED_ROWS_MAX])))[
-                :_REPORTED_ROWS_MAX
-            ]
+            reported = list(dict.fromkeys((*sorted(examples.values()), *keys[:_REPORTED_ROWS_MAX])))
             with job.catch_errors():
-                unrepaired = [UnrepairedRow(*row) for row in job.describe_rows(reported)]
-        return replace(self._summarize(job), unrepaired_rows=tuple(unrepaired))
+                unrepaired = [UnrepairedRow(*row) for row in job.describe_rows(reported[:_REPORTED_ROWS_MAX])]
+        return self._summarize(job, job.error, unrepaired)
 
-    def _summarize(self, job: TableJob) -> TableRepair:
+    def _summarize(self, job: TableJob, error: TablesError | None, unrepaired: Sequence[UnrepairedRow]) -> TableRepair:
         return TableRepair(
             table=job.label,
             inserted=job.counts[Action.INSERT],
             updated=job.counts[Action.UPDATE],
             deleted=job.counts[Action.DELETE],
             remaining=job.remaining_count + (0 if self._apply else job.counts.total()),
-            unrepaired_rows=(),
-            outcome=job.outcome.value,
+            unrepaired_rows=tuple(unrepaired),
+            outcome=(job.outcome if error is None else Outcome.SKIPPED).value,
             writing_seconds=job.writing_seconds,
             notes=tuple(job.notes),
-            error=None if job.error is None else str(job.error),
+            error=None if error is None else str(error),
             unconfirmed=job.unconfirmed_count,
         )
 
     def list_partial_results(self) -> list[TableRepair]:
         """Return the results of the tables that were written before the repair was interrupted."""
         jobs = [job for job in self.jobs if self._apply and (job.counts.total() or job.unconfirmed_count)]
-        return [
-            replace(
-                self._summarize(job),
-                outcome=Outcome.SKIPPED.value,
-                error=str(job.error or "the repair was interrupted"),
-            )
-            for job in jobs
-        ]
+        return [self._summarize(job, job.error or TablesError("the repair was interrupted"), ()) for job in jobs]
 
     @contextmanager
     def note_partial_results(self) -> Iterator[None]:

@@ -15,11 +15,11 @@ import numpy as np
 
 from gossiper_tools.tablediff.api import DEFAULT_LAG_SECONDS, validate_timing
 from gossiper_tools.tablediff.catalog import NameSpec
-from gossiper_tools.tablediff.checks import EMPTY_SELECTION_NOTE, TableCheck, plan_checks, run_checks
+from gossiper_tools.tablediff.checks import TableCheck, plan_checks, run_checks
 from gossiper_tools.tablediff.comparison import TablePair
 from gossiper_tools.tablediff.connections import DEFAULT_TIMEOUT_SECONDS, ConnectionPool, DatabasePair
 from gossiper_tools.tablediff.dialects.target import WriteRequest
-from gossiper_tools.tablediff.errors import Outcome, Rejection, Risk, TableRejectedError, TablesError
+from gossiper_tools.tablediff.errors import Rejection, Risk, TableRejectedError, TablesError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.preview import preview
@@ -255,15 +255,7 @@ class _RepairJob(TableJob):
 
     @property
     def notes(self) -> list[str]:
-        notes = [note for note in self.check.notes if note != EMPTY_SELECTION_NOTE or not self.counts.total()]
-        return [*notes, *super().notes]
-
-    @property
-    def outcome(self) -> Outcome:
-        # The repair itself may have deleted all selected rows.
-        if self.error is None and not self.counts.total():
-            return self.check.outcome
-        return super().outcome
+        return [*self.check.notes, *super().notes]
 
     def adopt_check(self) -> None:
         """Adopt the result of the finished check, or raise its error."""
@@ -282,9 +274,9 @@ class _RepairJob(TableJob):
         if len(check.difference.keys) or self.counts.total():
             self._check_columns()
         if source == 0:
-            self.record_comparison(check.difference, check.unsettled)
+            self.record_comparison(check.difference, check.unsettled, check.outcome)
         else:
-            self.record_comparison(check.difference.swap_sides(), check.unsettled.swap_sides())
+            self.record_comparison(check.difference.swap_sides(), check.unsettled.swap_sides(), check.outcome)
 
     def _check_columns(self) -> None:
         """Raise :class:`TableRejectedError` if the comparison no longer covers the columns that the tables have."""
@@ -400,8 +392,10 @@ class RepairRun(Run[_RepairJob]):
     def compare(self, jobs: Sequence[_RepairJob]) -> None:
         """Compare the tables of ``jobs`` with their sources."""
         job_by_check = {job.check: job for job in jobs}
-        for check in job_by_check:
-            check.reset()
+        for job in jobs:
+            job.check.reset()
+            if job.counts.total():  # The repair itself may have deleted all selected rows.
+                job.check.expects_rows = False
         for check in run_checks(self._pool, list(job_by_check), self._settings.lag_seconds, self.progress):
             with job_by_check[check].catch_errors():
                 job_by_check[check].adopt_check()
