@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
-from gossiper_tools.tablediff.connections import ConnectionPool
+from gossiper_tools.tablediff.connections import parse_risks
+from gossiper_tools.tablediff.dialects import open_database
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.dialects.target import WriteRequest
 from gossiper_tools.tablediff.difference import TableDifference
@@ -43,6 +45,16 @@ def undo(url: str, undo_file: str | os.PathLike[str], *, allow: Collection[str] 
         TablesError: The file is damaged, or belongs to another database.
     """
     return UndoRun().execute(url, Path(undo_file), allow)
+
+
+@contextmanager
+def _connect(url: str, allow: Collection[str]) -> Iterator[Database]:
+    with open_database(url, writable=True, allowed_risks=parse_risks(allow)) as database:
+        try:
+            yield database
+        except KeyboardInterrupt:
+            database.cancel()  # A server does not notice a closed connection until its query has finished.
+            raise
 
 
 class _UndoJob(TableJob):
@@ -106,11 +118,9 @@ class UndoRun(Run[_UndoJob]):
         with (
             self.note_partial_results(),
             file.open() as (address, risks),
-            ConnectionPool((url, url), allow=[*allow, *risks], writable=0) as pool,
-            pool.acquire(has_deadline=False) as connections,
+            _connect(url, [*allow, *risks]) as database,
         ):
-            database = connections.databases[0]
-            connections.refresh()
+            database.refresh()
             # The source has exactly the rows that the repair wrote, so an undo there would go through.
             if (actual := database.fetch_address()) != address:
                 raise TablesError(f"nothing was written: {path} belongs to {address}, and not to {actual}")
