@@ -24,7 +24,7 @@ from gossiper_tools.tablediff.difference import TableDifference
 from gossiper_tools.tablediff.errors import ConnectionLostError, Outcome, TableRejectedError, TablesError
 from gossiper_tools.tablediff.names import fold_name
 from gossiper_tools.tablediff.schema import Selection
-from gossiper_tools.tablediff.values import format_value
+from gossiper_tools.tablediff.values import describe_key, format_key
 
 #: The number of times that constantly changing rows are rechecked before they are reported as unsettled.
 RECHECKS_MAX: Final = 5
@@ -137,8 +137,7 @@ class TableCheck:
         fields, names = self.selections[0].key or self.selections[0].fields, []
         for _, first, second in pair.fetch_rows(self.unsettled.keys[:_NAMED_ROWS_MAX]):
             if row := first or second:
-                values = zip(fields, row, strict=False)
-                names.append(", ".join(f"{field.name} {format_value(value)}" for field, value in values))
+                names.append(format_key(describe_key(fields, row)))
         if names:
             self.notes.append(f"rows that changed between all checks include: {'; '.join(names)}")
 

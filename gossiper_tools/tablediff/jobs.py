@@ -29,7 +29,7 @@ from gossiper_tools.tablediff.iblt import U64, is_in
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Selection
 from gossiper_tools.tablediff.spool import RowSpool
-from gossiper_tools.tablediff.values import Row, format_value
+from gossiper_tools.tablediff.values import Row, describe_key
 from gossiper_tools.tablediff.writing import BATCH_BYTES_MAX, LOOKUP_VALUES_MAX, MODIFIED, Batch, Change
 
 #: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
@@ -268,10 +268,7 @@ class TableJob(ABC):
         """Yield the key values of each of these rows that still exists, and the reason why it was not repaired."""
         for key, *rows in self.fetch_rows(np.array(keys, np.uint64)):
             if row := rows[0] or rows[1]:
-                values = {
-                    field.name: format_value(value) for field, value in zip(self.selection.key, row, strict=False)
-                }
-                yield values, self.rejections.get(key, MODIFIED).reason
+                yield describe_key(self.selection.key, row), self.rejections.get(key, MODIFIED).reason
 
 
 def _split_batch(batch: Batch) -> Iterator[Batch]:

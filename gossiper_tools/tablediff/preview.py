@@ -21,7 +21,7 @@ from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
 from gossiper_tools.tablediff.prerequisites import UNREPLACED, WRONG_PARENT, Prerequisites
 from gossiper_tools.tablediff.schema import Field
-from gossiper_tools.tablediff.values import Row, convert_row, escape_controls, normalize_row
+from gossiper_tools.tablediff.values import Row, convert_row, escape_controls, format_key, normalize_row
 from gossiper_tools.tablediff.writing import (
     Batch,
     Rejections,
@@ -80,8 +80,7 @@ def preview(jobs: Sequence[TableJob], script: TextIO | None, *, is_display_only:
         label = job.label
         script.writelines(_render_comment(f"{label}: {note}") for note in job.target.notes.values())
         for key, reason in job.describe_rows([key for key in job.changes.keys.tolist() if key in job.rejections]):
-            names = ", ".join(f"{name} {value}" for name, value in key.items())
-            script.write(_render_comment(f"{label}: {names} skipped: {reason}"))
+            script.write(_render_comment(f"{label}: {format_key(key)} skipped: {reason}"))
 
 
 def _render_comment(text: str) -> str:

@@ -21,7 +21,7 @@ from gossiper_tools.tablediff.iblt import U64, Elements
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.runs import Run, TableRepair
 from gossiper_tools.tablediff.spool import RowSpool
-from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile, list_columns
+from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile
 
 #: The number of entries that are compared with the table at a time, which bounds the memory.
 _ENTRIES_PER_LOOKUP: Final = 300_000
@@ -69,7 +69,7 @@ class _UndoJob(TableJob):
     def compare(self) -> None:
         """Find the rows that are not in their original state, or raise :class:`TableRejectedError`."""
         table = self.database.describe(self._saved.table_name)
-        if list_columns(table) != self._saved.columns:
+        if table.list_columns() != self._saved.columns:
             raise TableRejectedError("its columns have been altered since the repair")
         self.selection = self._saved.select_stored_columns(table)
         self._changed_keys, differences = [], []

@@ -104,6 +104,10 @@ class Table:
     unwritable_reason: str | None = None
     """Why the table can only be read, as a predicate such as "is a view", or None if it can be written."""
 
+    def list_columns(self) -> list[list[str]]:
+        """Return the name and the type of each column, as lists so that they survive a round trip through JSON."""
+        return [[column.name, column.type] for column in self.columns]
+
     def get_column(self, name: str) -> Column:
         """Return the column that has exactly this name."""
         return next(column for column in self.columns if column.name == name)
@@ -125,6 +129,11 @@ class Field:
     def name(self) -> str:
         """The name of the column."""
         return self.column.name
+
+    @property
+    def is_uuid_in_text(self) -> bool:
+        """Whether the values are UUIDs in a text column of a server."""
+        return self.kind is Kind.UUID and self.column.kind is Kind.TEXT
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +199,7 @@ _NamePair = tuple[str | None, str | None]
 
 
 def create_selections(
-    tables: tuple[Table, Table], options: ColumnOptions, *, where: str | None = None, use_native_hash: bool = False
+    tables: tuple[Table, Table], options: ColumnOptions, *, where: str | None, use_native_hash: bool
 ) -> tuple[Selection, Selection]:
     """Return matching selections for two tables.
 

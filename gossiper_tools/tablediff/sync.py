@@ -25,7 +25,7 @@ from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.preview import preview
 from gossiper_tools.tablediff.runs import Run, TableRepair
 from gossiper_tools.tablediff.spool import RowSpool
-from gossiper_tools.tablediff.undo_file import UndoFile, list_columns
+from gossiper_tools.tablediff.undo_file import UndoFile
 
 #: By default, a repair may delete this share of a table. More suggests a wrong source, key or direction.
 DEFAULT_DELETE_PERCENT_MAX: Final = 10
@@ -281,7 +281,7 @@ class _RepairJob(TableJob):
     def _check_columns(self) -> None:
         """Raise :class:`TableRejectedError` if the comparison no longer covers the columns that the tables have."""
         for database, table in ((self.source, self.source_selection.table), (self.database, self.selection.table)):
-            if list_columns(database.describe(table.name)) != list_columns(table):
+            if database.describe(table.name).list_columns() != table.list_columns():
                 raise TableRejectedError(f"{table.name} was altered during the repair; run it again")
 
     def find_unmatched_keys(self) -> U64:

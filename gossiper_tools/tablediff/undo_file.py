@@ -76,7 +76,7 @@ class SavedTable(NamedTuple):
         """Describe the table that a repair writes."""
         table, key = selection.table, [field.name for field in selection.key]
         flags = (selection.has_integer_key, selection.use_native_hash)
-        return cls(table.name.schema, table.name.name, list_columns(table), key, *flags)
+        return cls(table.name.schema, table.name.name, table.list_columns(), key, *flags)
 
     @property
     def table_name(self) -> TableName:
@@ -88,11 +88,6 @@ class SavedTable(NamedTuple):
         others = [column for column in table.columns if column.name not in self.key and not column.is_generated]
         fields = tuple(map(Field.from_column, (*map(table.get_column, self.key), *others)))
         return Selection(table, fields, len(self.key), self.has_integer_key, use_native_hash=self.use_native_hash)
-
-
-def list_columns(table: Table) -> list[list[str]]:
-    """Return the name and the type of each column."""
-    return [[column.name, column.type] for column in table.columns]
 
 
 class UndoFile:

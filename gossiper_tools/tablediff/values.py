@@ -21,7 +21,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -206,6 +206,16 @@ def format_value(value: Value, other: Value = None) -> str | None:
         return format_number(value)
     text = value.encode(errors="surrogateescape").decode(errors="backslashreplace")
     return f"'{text}'" if not isinstance(other, str) and text == format_value(other) else text
+
+
+def describe_key(fields: Sequence[Field], row: Row) -> dict[str, str | None]:
+    """Return the leading values of ``row`` as text, by the names of ``fields``."""
+    return {field.name: format_value(value) for field, value in zip(fields, row, strict=False)}
+
+
+def format_key(key: Mapping[str, str | None]) -> str:
+    """Return the text by which a message names a row, such as ``day 2026-01-31, shop 7``."""
+    return ", ".join(f"{name} {value}" for name, value in key.items())
 
 
 def escape_controls(text: str) -> str:

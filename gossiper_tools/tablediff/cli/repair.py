@@ -35,7 +35,7 @@ from gossiper_tools.tablediff.restoration import UndoRun
 from gossiper_tools.tablediff.runs import Run, TableRepair, format_counts
 from gossiper_tools.tablediff.sync import DEFAULT_DELETE_PERCENT_MAX, DEFAULT_DELETE_ROWS_MAX, RepairRun
 from gossiper_tools.tablediff.urls import strip_password
-from gossiper_tools.tablediff.values import escape_controls
+from gossiper_tools.tablediff.values import escape_controls, format_key
 from peerkit.cli import escape_lines, format_json_line, output_option
 
 #: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
@@ -257,9 +257,7 @@ def format_summary(result: TableRepair, *, applied: bool, goal: str = "equal") -
     lines = [f"{result.table}: {outcome}"]
     keys_by_reason: dict[str, list[str]] = {}
     for row in result.unrepaired_rows:
-        keys_by_reason.setdefault(row.reason, []).append(
-            ", ".join(f"{name} {value}" for name, value in row.key.items())
-        )
+        keys_by_reason.setdefault(row.reason, []).append(format_key(row.key))
     lines.extend(f"  {'; '.join(rows)}: {reason}" for reason, rows in keys_by_reason.items())
     lines.extend(f"  note: {note}" for note in result.notes)
     return "\n".join(map(escape_controls, lines))

@@ -72,7 +72,7 @@ class Server(Database):
         """Return a function that converts the text of a value to a database-independent value."""
         if field.kind is Kind.NUMBER:
             return float if field.column.kind is Kind.FLOAT else int if field.column.is_integer else Decimal
-        return parse_uuid if field.kind is Kind.UUID and field.column.kind is Kind.TEXT else lambda raw: raw
+        return parse_uuid if field.is_uuid_in_text else lambda raw: raw
 
     def render_row_text(self, fields: Sequence[Field], *, is_numbered: bool) -> str:
         """Return SQL that joins the values of ``fields`` into one unambiguous string.

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cache, cached_property
@@ -16,7 +16,7 @@ from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
-from gossiper_tools.tablediff.schema import Column, Field, Kind, Selection, Table
+from gossiper_tools.tablediff.schema import Column, Field, Selection, Table
 from gossiper_tools.tablediff.values import Converter, Invalid, RawValue, Row, convert_row, format_value
 
 #: The number of existing values from which the format of a column is inferred.
@@ -433,6 +433,12 @@ def quote_value(value: Any) -> str:
     return repr(text) if isinstance(raw, str) else text
 
 
-def is_uuid_in_text(field: Field) -> bool:
-    """Return True if ``field`` stores UUIDs in a text column of a server."""
-    return field.kind is Kind.UUID and field.column.kind is Kind.TEXT
+def group_foreign_keys(
+    name: TableName, columns: Mapping[tuple[Any, TableName, TableName], Sequence[tuple[str, str]]], *, cascades: bool
+) -> tuple[list[ForeignKey], list[ForeignKey]]:
+    """Return the foreign keys from and to ``name``, given the column pairs of each ``(constraint, child, parent)``."""
+    keys = []
+    for (_, child, parent), pairs in columns.items():
+        child_columns, parent_columns = zip(*pairs, strict=True)
+        keys.append(ForeignKey(child, child_columns, parent, parent_columns, cascades))
+    return [key for key in keys if key.child == name], [key for key in keys if key.parent == name]

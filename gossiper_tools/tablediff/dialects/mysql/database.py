@@ -614,7 +614,7 @@ class Mysql(Server):
             return _render_float_text(name)
         if column.type == "decimal" or field.kind in (Kind.TIMESTAMP, Kind.TIME):
             return f"if(locate('.', {text}), trim(trailing '.' from trim(trailing '0' from {text})), {text})"
-        if field.kind is Kind.UUID and column.kind is Kind.TEXT:
+        if field.is_uuid_in_text:
             parts = (
                 f"substr({text}, {start}, {length})" for start, length in ((1, 8), (9, 4), (13, 4), (17, 4), (21, 12))
             )

@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from gossiper_tools.tablediff.capacity import CAPACITY_SQL, Capacity
+from gossiper_tools.tablediff.dialects.base import quote_plain_text
 from gossiper_tools.tablediff.dialects.mysql.database import SQL_MODE, Mysql, get_details
 from gossiper_tools.tablediff.dialects.target import (
     Action,
@@ -21,7 +22,7 @@ from gossiper_tools.tablediff.dialects.target import (
     Parameters,
     Target,
     WriteRequest,
-    is_uuid_in_text,
+    group_foreign_keys,
 )
 from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, Risk, TableRejectedError
 from gossiper_tools.tablediff.names import TableName
@@ -132,13 +133,8 @@ class _MysqlTarget(Target):
         for constraint, *names, column, parent_column in rows:
             key = (constraint, TableName(*names[:2]), TableName(*names[2:]))
             columns.setdefault(key, []).append((column, parent_column))
-        keys = []
-        for (_, child, parent), pairs in columns.items():
-            # The referential actions are not visible to every user who can see the columns, so assume the worst.
-            child_columns, parent_columns = zip(*pairs, strict=True)
-            foreign_key = ForeignKey(child, child_columns, parent, parent_columns, cascades=True)
-            keys.append(foreign_key)
-        return [key for key in keys if key.child == name], [key for key in keys if key.parent == name]
+        # The referential actions are not visible to every user who can see the columns, so assume the worst.
+        return group_foreign_keys(name, columns, cascades=True)
 
     def _inspect_hidden_references(self) -> None:
         name = self.table.name
@@ -225,15 +221,13 @@ class _MysqlTarget(Target):
         column = get_details(field.column)
         if field.kind is Kind.NUMBER:
             return _encode_float if column.kind is Kind.FLOAT else _encode_exact_number
-        if is_uuid_in_text(field):
+        if field.is_uuid_in_text:
             return choose_uuid_format(self.fetch_samples(column), "hex" if column.length == 32 else "text")
         return _encode_set if column.kind is Kind.LIST and field.kind is Kind.JSON else lambda value: value
 
     def render_literal(self, parameter: Any) -> str:
         if isinstance(parameter, str):
-            if parameter.isprintable() and "\\" not in parameter:
-                return "'" + parameter.replace("'", "''") + "'"
-            return f"_utf8mb4 x'{parameter.encode(errors='surrogateescape').hex()}'"
+            return quote_plain_text(parameter) or f"_utf8mb4 x'{parameter.encode(errors='surrogateescape').hex()}'"
         return f"x'{parameter.hex()}'" if isinstance(parameter, bytes) else self.database.bind(parameter, [])
 
     def render_tuple_filter(

@@ -530,7 +530,7 @@ class Postgresql(Server):
             return f"trim_scale({value}::numeric)::text"  # This removes the exponent, and turns -0 into 0.
         if field.kind is Kind.NUMBER and field.column.type == "numeric":
             return f"trim_scale({name})::text"
-        if field.kind is Kind.UUID and field.column.kind is Kind.TEXT:
+        if field.is_uuid_in_text:
             return (
                 f"""case when ({value}) collate "C" ~ '^({UUID_PATTERN})$' then ({value})::uuid::text"""
                 f" else '?' || {self.sha256_text_template.format(value)} end"

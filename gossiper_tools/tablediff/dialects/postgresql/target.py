@@ -18,14 +18,7 @@ import numpy as np
 
 from gossiper_tools.tablediff.capacity import CAPACITY_SQL, Capacity
 from gossiper_tools.tablediff.dialects.postgresql.database import FORMAT_SETTINGS, Postgresql, get_details
-from gossiper_tools.tablediff.dialects.target import (
-    Action,
-    ForeignKey,
-    Parameters,
-    Target,
-    WriteRequest,
-    is_uuid_in_text,
-)
+from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest
 from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, Risk, TableRejectedError
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Column, Field, Kind, Table
@@ -356,7 +349,7 @@ class _PostgresqlTarget(Target):
             return format_number if column.type == "bool" else _encode_number
         if field.kind is Kind.BYTES:
             return lambda value: f"\\x{value.hex()}"
-        if is_uuid_in_text(field):
+        if field.is_uuid_in_text:
             ((modifier,),) = self.database.execute(
                 "select atttypmod - 4 from pg_attribute where attrelid = $1::regclass and attname = $2",
                 (self.table.sql_name, column.name),

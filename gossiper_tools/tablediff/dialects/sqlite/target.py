@@ -15,7 +15,15 @@ from typing import Any, Final
 
 from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.sqlite.database import Sqlite
-from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest, quote_value
+from gossiper_tools.tablediff.dialects.target import (
+    Action,
+    ForeignKey,
+    Parameters,
+    Target,
+    WriteRequest,
+    group_foreign_keys,
+    quote_value,
+)
 from gossiper_tools.tablediff.errors import DatabaseError, ReadInterruptedError, Risk, TableRejectedError
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Field, Kind
@@ -64,22 +72,16 @@ class _SqliteTarget(Target):
         self.note_suspended_triggers([trigger for trigger, _ in self._suspended_triggers])
 
     def fetch_foreign_keys(self, name: TableName) -> tuple[list[ForeignKey], list[ForeignKey]]:
-        columns: dict[tuple[int, str, str], list[tuple[str, str]]] = {}
+        columns: dict[tuple[int, TableName, TableName], list[tuple[str, str]]] = {}
         for number, child, parent, *pair in self.database.execute(_FOREIGN_KEYS_QUERY, (name.name,)):
             if pair[1] is None:
                 raise TableRejectedError(
                     f"a foreign key of {child} references a column of {parent} that does not exist, so it cannot be"
                     " checked; correct the schema"
                 )
-            columns.setdefault((number, child, parent), []).append((pair[0], pair[1]))
-        keys = []
-        for (_, child, parent), pairs in columns.items():
-            child_columns, parent_columns = zip(*pairs, strict=True)
-            foreign_key = ForeignKey(
-                TableName("main", child), child_columns, TableName("main", parent), parent_columns, cascades=False
-            )
-            keys.append(foreign_key)
-        return [key for key in keys if key.child == name], [key for key in keys if key.parent == name]
+            key = (number, TableName("main", child), TableName("main", parent))
+            columns.setdefault(key, []).append((pair[0], pair[1]))
+        return group_foreign_keys(name, columns, cascades=False)
 
     def fetch_capacities(self) -> dict[str, Capacity]:
         rows = self.database.execute('select name, "notnull" from pragma_table_xinfo(?)', (self.table.name.name,))
