@@ -98,9 +98,9 @@ def plan_tables(
     options: ColumnOptions,
     tables: Sequence[NameSpec] | None,
     *,
-    schemas: Sequence[NameSpec] | None = None,
-    exclude_tables: Collection[str] = (),
-    table_map: Mapping[str, str] | None = None,
+    schemas: Sequence[NameSpec] | None,
+    exclude_tables: Collection[str],
+    table_map: Mapping[str, str] | None,
 ) -> list[TableRequest]:
     """Return a request for each of ``tables``, or for each table of ``schemas`` if ``tables`` is None.
 

@@ -19,11 +19,11 @@ from gossiper_tools.tablediff.cli.options import (
     timeout_option,
 )
 from gossiper_tools.tablediff.cli.output import (
-    WRITER_FACTORIES,
+    CSV_HEADER,
+    WRITER_BY_FORMAT,
     report_outcomes,
     report_table_error,
     show_progress,
-    write_text,
 )
 from gossiper_tools.tablediff.cli.process import run
 from gossiper_tools.tablediff.cli.repair import repair_tables, undo_repair
@@ -91,7 +91,7 @@ def tablediff() -> None:
     help=f"Show at most N differing rows per table.  [default: {DEFAULT_ROWS_SHOWN} for text, all for json and csv]",
 )
 @click.option(
-    "--output", type=click.Choice(["text", *WRITER_FACTORIES]), default="text", show_default=True, help="Output format."
+    "--output", type=click.Choice(list(WRITER_BY_FORMAT)), default="text", show_default=True, help="Output format."
 )
 def compare_tables(
     url_a: str,
@@ -113,7 +113,8 @@ def compare_tables(
     check_table_options(options["tables"], options["schemas"], options["table_map"])
     if rows_max is None and output == "text":
         rows_max = DEFAULT_ROWS_SHOWN
-    write = write_text if output == "text" else WRITER_FACTORIES[output]()
+    if output == "csv":
+        click.echo(CSV_HEADER, nl=False)
     progress, outcomes = Progress(), []
     with ConnectionPool((url_a, url_b), allow=allow, jobs=jobs, timeout_seconds=timeout_seconds) as pool:
         checks = plan_checks(pool, **options)
@@ -123,7 +124,7 @@ def compare_tables(
                 check = next(finished_checks)
             try:
                 with closing(fetch_row_differences(pool, check, rows_max)) as rows:
-                    write(summarize_check(check), rows)
+                    WRITER_BY_FORMAT[output](summarize_check(check), rows)
                 outcomes.append(check.outcome)
             except ConnectionLostError:
                 raise

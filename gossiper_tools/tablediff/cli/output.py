@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final
@@ -33,8 +33,7 @@ _VALUE_LENGTH_MIN: Final = 12
 #: The number of characters shown before the first mismatch when two long values are truncated.
 _COMMON_PREFIX_LENGTH: Final = 8
 _BAR_WIDTH: Final = 40
-
-ResultWriter = Callable[[Comparison, Iterable[RowDifference]], None]
+CSV_HEADER: Final = "table,key,difference,column,a,b\r\n"
 
 
 def choose_exit_status(outcomes: Sequence[str]) -> int:
@@ -198,42 +197,31 @@ def summarize_as_dict(result: Comparison) -> dict[str, Any]:
     }
 
 
-def make_json_writer() -> ResultWriter:
-    """Return a writer that prints one JSON line per table. It streams the rows, because there may be millions."""
-
-    def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
-        sys.stdout.write(format_json_line(summarize_as_dict(result) | {"differences": []}).removesuffix("]}"))
-        try:
-            for index, row in enumerate(rows):
-                content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
-                sys.stdout.write(f"{', ' if index else ''}{json.dumps(content)}")
-        finally:  # An error is reported on a line of its own.
-            click.echo("]}")
-
-    return write
+def write_json(result: Comparison, rows: Iterable[RowDifference]) -> None:
+    """Print one JSON line for a table. The rows are streamed, because there may be millions."""
+    sys.stdout.write(format_json_line(summarize_as_dict(result) | {"differences": []}).removesuffix("]}"))
+    try:
+        for index, row in enumerate(rows):
+            content = {"key": dict(zip(result.key, row.key, strict=True)), "a": row.first, "b": row.second}
+            sys.stdout.write(f"{', ' if index else ''}{json.dumps(content)}")
+    finally:  # An error is reported on a line of its own.
+        click.echo("]}")
 
 
-def make_csv_writer() -> ResultWriter:
-    """Print the CSV header and return a writer that prints one line per differing value.
+def write_csv(result: Comparison, rows: Iterable[RowDifference]) -> None:
+    """Print one line per differing value, or per column of a row that exists in only one table.
 
-    Returns:
-        The writer. For a row that exists in only one table, it prints a line for every column. Control characters are
-        escaped on a terminal, and are exact in a file or a pipe.
+    Control characters are escaped on a terminal, and are exact in a file or a pipe.
     """
-    _write_csv_line(("table", "key", "difference", "column", "a", "b"))
-
-    def write(result: Comparison, rows: Iterable[RowDifference]) -> None:
-        for note in result.notes:
-            click.echo(escape_controls(f"{result.table}: note: {note}"), err=True)
-        for row in rows:
-            values = row.key or tuple((row.first or row.second or {}).values())
-            key = values[0] if len(values) == 1 else json.dumps(values, ensure_ascii=False)
-            first, second = row.first or {}, row.second or {}
-            difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
-            for column in row.columns or (first or second):
-                _write_csv_line((result.table, key, difference_type, column, first.get(column), second.get(column)))
-
-    return write
+    for note in result.notes:
+        click.echo(escape_controls(f"{result.table}: note: {note}"), err=True)
+    for row in rows:
+        values = row.key or tuple((row.first or row.second or {}).values())
+        key = values[0] if len(values) == 1 else json.dumps(values, ensure_ascii=False)
+        first, second = row.first or {}, row.second or {}
+        difference_type = "only in A" if row.second is None else "only in B" if row.first is None else "changed"
+        for column in row.columns or (first or second):
+            _write_csv_line((result.table, key, difference_type, column, first.get(column), second.get(column)))
 
 
 def _write_csv_line(cells: Sequence[str | None]) -> None:
@@ -247,4 +235,4 @@ def _write_csv_line(cells: Sequence[str | None]) -> None:
     sys.stdout.write(",".join(texts) + "\r\n")
 
 
-WRITER_FACTORIES: Final[dict[str, Callable[[], ResultWriter]]] = {"json": make_json_writer, "csv": make_csv_writer}
+WRITER_BY_FORMAT: Final = {"text": write_text, "json": write_json, "csv": write_csv}

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from gossiper_tools.tablediff.dialects.base import CONNECT_TIMEOUT_SECONDS, LOCK_TIMEOUT_SECONDS
-from gossiper_tools.tablediff.dialects.postgresql.owner_code import OVERLOAD_QUERY, find_owner_code
+from gossiper_tools.tablediff.dialects.postgresql.owner_code import OVERLOAD_QUERY, OWNER_CODE_QUERY
 from gossiper_tools.tablediff.dialects.server import COPY_NUMBER_COLUMN, Server, shut_down_socket
 from gossiper_tools.tablediff.difference import SEGMENT_DIGEST_BYTES, SegmentLayout
 from gossiper_tools.tablediff.errors import (
@@ -423,7 +423,15 @@ class Postgresql(Server):
             unwritable_reason="has child tables" if has_children else _UNWRITABLE_REASON_BY_RELKIND.get(relkind),
         )
 
-    def reject_owner_code(self, name: TableName, sql_name: str, *, is_writing: bool, **usage: bool) -> None:
+    def reject_owner_code(
+        self,
+        name: TableName,
+        sql_name: str,
+        *,
+        is_writing: bool,
+        fires_triggers: bool = False,
+        uses_defaults: bool = False,
+    ) -> None:
         """Check that reading or writing a table runs no code that a less privileged role controls.
 
         Raises:
@@ -431,8 +439,8 @@ class Postgresql(Server):
         """
         if Risk.OWNER_CODE in self.allowed_risks:
             return
-        if finding := find_owner_code(self._execute_prepared, sql_name, is_writing=is_writing, **usage):
-            subject, role = finding
+        if rows := self._execute_prepared(OWNER_CODE_QUERY, (sql_name, is_writing, fires_triggers, uses_defaults)):
+            ((subject, role),) = rows
             raise TableRejectedError(
                 f"{'writing' if is_writing else 'reading'} {name} in {self.display_name} would run {subject} with your"
                 f" privileges, under the control of the role {role}; connect as {role}, or use --allow"

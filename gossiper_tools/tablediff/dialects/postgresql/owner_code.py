@@ -11,12 +11,13 @@ further queries as ``table_to_xml`` does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
-#: ``reached`` is the closure of the relations (r) and types (t) that the table involves. ``code`` holds the parse trees
-#: that are attached to them, because ``pg_depend`` does not record calls of built-in functions.
-_QUERY: Final = r"""
+#: The untrusted code that using the table ``$1`` would run, and the role that controls it. ``$2`` to ``$4`` state
+#: whether the table is written, whether its triggers fire, and whether its defaults are used.
+#: ``reached`` is the closure of the relations (r) and types (t) that the table involves. ``attached`` holds their
+#: parse trees, because ``pg_depend`` does not record calls of built-in functions.
+OWNER_CODE_QUERY: Final = r"""
 with recursive attached(kind, id, tree) as not materialized (
     select 'r', ev_class, ev_action::text from pg_rewrite
         where ev_type = '1' or ($2 and ev_enabled <> 'D' and $3)
@@ -75,16 +76,3 @@ OVERLOAD_QUERY: Final = """with named(name, schema, owner) as not materialized (
     select nspname || '.' || name n, owner::regrole::text r from named join pg_namespace on oid = schema
     where nspname = any ($1::text[]) and not pg_has_role(owner, current_user, 'member')
         and name in (select name from named where schema = 'pg_catalog'::regnamespace) limit 1"""
-
-
-def find_owner_code(
-    execute: Callable[[str, Sequence[Any]], Sequence[Any]],
-    table: str,
-    *,
-    is_writing: bool,
-    fires_triggers: bool = False,
-    uses_defaults: bool = False,
-) -> tuple[str, str] | None:
-    """Return a description of untrusted code that using ``table`` would run and the role that controls it, or None."""
-    rows = execute(_QUERY, (table, is_writing, fires_triggers, uses_defaults))
-    return (rows[0][0], rows[0][1]) if rows else None
