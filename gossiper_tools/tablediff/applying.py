@@ -44,6 +44,7 @@ class Applier:
         for _ in range(_PASSES_MAX):
             initial_count = self._count_pending()
             self._run_pass()
+            # A pass that leaves most rows pending suggests that they wait for each other.
             if initial_count / 2 < self._count_pending() <= _JOINT_ROWS_MAX:
                 self._run_joint_transaction()
             if self._count_pending() in (0, initial_count):

@@ -103,12 +103,12 @@ class TablePair:
         while first <= last:
             started_at = time.monotonic()
             key_range = (first, min(last, first + width - 1))
+            layout = SegmentLayout(key_range, covers_table=key_range == bounds) if bounds else SegmentLayout()
             try:
-                differences.append(
-                    self.scan(SegmentLayout(bounds and key_range, covers_table=key_range == (bounds or key_range)))
-                )
+                differences.append(self.scan(layout))
             except ReadInterruptedError as error:
-                retries += width <= width_min
+                if width <= width_min:
+                    retries += 1
                 if retries > RETRIES_MAX:
                     raise ReadInterruptedError(
                         f"{error}; the scan cannot be split into smaller key ranges, so increase the statement timeout,"

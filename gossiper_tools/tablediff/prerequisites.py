@@ -66,7 +66,8 @@ class Prerequisites:
                         self._add_parents(child, parent, foreign_key)
 
     def _add_parents(self, child: TableJob, parent: TableJob, foreign_key: ForeignKey) -> None:
-        if _compares(parent, ()) and not foreign_key.covers_key(parent.selection):
+        # The undo file saves such a parent, so that an undo does not give the child to a later holder of the value.
+        if _has_compared(parent, ()) and not foreign_key.covers_key(parent.selection):
             child.target.keyed_parents[replace(foreign_key, parent=parent.selection.table.name)] = parent.selection
         if not len(child.changes.upsert_keys) or not child.selection.find_indices(foreign_key.columns):
             return  # The repair copies no reference.
@@ -136,7 +137,7 @@ def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) ->
     names = foreign_key.parent_columns
     if parent.is_compared and foreign_key.covers_key(parent.selection):
         keys = np.array(list(parent.reused_keys), np.uint64)
-    elif _compares(parent, names) and _compares(child, foreign_key.columns):
+    elif _has_compared(parent, names) and _has_compared(child, foreign_key.columns):
         keys = parent.find_unmatched_keys()
     else:
         raise TableRejectedError(
@@ -152,7 +153,8 @@ def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) ->
     return holders
 
 
-def _compares(job: TableJob, names: Sequence[str]) -> bool:
+def _has_compared(job: TableJob, names: Sequence[str]) -> bool:
+    """Return True if the columns ``names`` were compared, by a key that identifies every row of the table."""
     return job.is_compared and not job.selection.where and len(job.selection.find_indices(names)) == len(names)
 
 

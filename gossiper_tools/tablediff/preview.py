@@ -110,14 +110,11 @@ def _predict_rejections(jobs: Sequence[TableJob]) -> set[_Node]:
         for job in ordered:
             target = job.target
             with job.catch_errors():
-                if (
-                    len(job.changes.delete_keys)
-                    or target.incoming
-                    or target.outgoing
-                    or target.guarded_columns
-                    or target.sequence_positions
-                ):
+                has_references = target.incoming or target.outgoing or target.guarded_columns
+                # Any other table needs no forecast, which would fetch its rows a second time.
+                if has_references or target.sequence_positions or len(job.changes.delete_keys):
                     forecast.add_job(job, prerequisites)
+            # The script must advance the sequences from where they are, and not from where the forecast left them.
             target.sequence_positions = dict.fromkeys(target.sequence_positions)
         if not any(job.error for job in ordered):  # Otherwise the forecast relies on changes that will not be made.
             break
@@ -197,18 +194,17 @@ class _Forecast:
                 self._add_references(batch, foreign_key, indices)
             elif not is_unchanged or any(target.table.get_column(name).is_generated for name in foreign_key.columns):
                 self._rejections |= {(target, change.key): _UNCHECKED for change in batch.changes}
-        for foreign_key in target.incoming if batch.action is not Action.DELETE else ():
+        if batch.action is Action.DELETE:
+            return
+        for foreign_key in target.incoming:
             if len(indices := target.selection.find_indices(foreign_key.parent_columns)) == len(foreign_key.columns):
                 for change, row in zip(batch.changes, batch.load_rows(), strict=True):
                     self._providers[foreign_key, _normalize(target, row, indices)] = (target, change.key)
 
     def _add_removals(self, batch: Batch, foreign_key: ForeignKey) -> None:
         """Require that the children of the rows whose referenced values disappear are deleted or moved."""
-        target, child, rejection = (
-            batch.target,
-            self._target_by_name.get(foreign_key.child),
-            reject_referenced(foreign_key),
-        )
+        target, child = batch.target, self._target_by_name.get(foreign_key.child)
+        rejection = reject_referenced(foreign_key)
         is_key = [field.name for field in target.selection.key] == list(foreign_key.parent_columns)
         if child or foreign_key.parent != target.table.name or not (is_key and target.selection.has_integer_key):
             rejection = _qualify(rejection)  # Another row may take over the value, or the children may follow it.
@@ -218,10 +214,12 @@ class _Forecast:
             self.referenced.add((target, change.key))
             fact = (foreign_key, identify(locator)) if batch.action is Action.DELETE else None
             self._requirements.append(((target, change.key), fact, rejection))
+        if child is None:  # No planned change can add a reference to a removed value.
+            return
         fields = [_get_field(target, name) for name in foreign_key.parent_columns]
         parsers, parameters = [*map(target.database.make_parser, fields)], list[Any]()
         condition = batch.render_filter(batch.changes, parameters)
-        for key, _, raw in target.database.read_rows(target.selection, fields, condition, parameters) if child else ():
+        for key, _, raw in target.database.read_rows(target.selection, fields, condition, parameters):
             values = normalize_row(convert_row(parsers, raw), fields)
             if None not in values:
                 self._removed_values[foreign_key, values] = (target, key), foreign_key

@@ -82,6 +82,7 @@ class _UndoJob(TableJob):
                 raise TableRejectedError("the key of a repaired row is no longer unique; remove the duplicate")
             changed_keys = [key for key, saved in entries.items() if digests.get(key) not in saved]
             self._changed_keys += changed_keys
+            # A row under a key that the repair has deleted is a new one, and must not get the old one's children.
             self.reused_keys.update(key for key in changed_keys if entries[key].written is None)
             self._file.mark_restored(
                 self._table_id, (key for key, saved in entries.items() if digests.get(key) == saved.original)

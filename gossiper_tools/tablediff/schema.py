@@ -318,11 +318,9 @@ def has_canonical_text(selections: tuple[Selection, Selection]) -> bool:
     case for a float that is compared with another type or engine, which may choose other digits for the same value.
     """
     is_same_engine = selections[0].table.engine == selections[1].table.engine
-    return not any(
-        first.kind is Kind.JSON
-        or (
-            Kind.FLOAT in (first.column.kind, second.column.kind)
-            and not (is_same_engine and first.column.kind is second.column.kind)
-        )
-        for first, second in zip(selections[0].fields, selections[1].fields, strict=True)
-    )
+    for first, second in zip(selections[0].fields, selections[1].fields, strict=True):
+        has_float = Kind.FLOAT in (first.column.kind, second.column.kind)
+        has_same_format = is_same_engine and first.column.kind is second.column.kind
+        if first.kind is Kind.JSON or (has_float and not has_same_format):
+            return False
+    return True

@@ -245,7 +245,8 @@ def choose_time_format(kind: Kind, samples: Sequence[RawValue]) -> Converter:
     """
     pattern = _TIME if kind is Kind.TIME else _TIMESTAMP
     matches = [match.groupdict() for raw in samples if isinstance(raw, str) and (match := pattern.fullmatch(raw))]
-    separator = _find_most_common([match.get("separator") or "" for match in matches], " " * (kind is Kind.TIMESTAMP))
+    default_separator = " " if kind is Kind.TIMESTAMP else ""
+    separator = _find_most_common([match.get("separator") or "" for match in matches], default_separator)
     zone = _find_most_common([re.sub("[0-9]", "0", match.get("zone") or "").replace("-", "+") for match in matches], "")
     fractions = [match["fraction"] for match in matches if match["fraction"]]
     digits = _find_most_common([len(fraction) - 1 for fraction in fractions], 6)

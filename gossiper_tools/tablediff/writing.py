@@ -514,11 +514,8 @@ class _Attempt:
     ) -> tuple[Sequence[Field], list[Parameters]]:
         target = batch.target
         if batch.action is Action.REINSERT and action is Action.INSERT:
-            encoders, key_length, rows = (
-                [*map(target.make_encoder, target.kept_fields)],
-                target.selection.key_length,
-                [],
-            )
+            encoders = [*map(target.make_encoder, target.kept_fields)]
+            key_length, rows = target.selection.key_length, []
             for change in changes:
                 row = (*target.encode_locator(change.locator), *batch.encode(change)[key_length:])
                 kept = self._kept_rows[target, change.key].load(change.key)
@@ -540,10 +537,10 @@ class _Attempt:
                 continue
             if (batch.action, action, rejection.cause) == (Action.REINSERT, Action.DELETE, Cause.REFERENCE):
                 rejection = _CANNOT_REINSERT
-            self._lock_conflicts += rejection.cause is Cause.CONCURRENT
-            if stop - start == 1 or (
-                rejection.cause is Cause.CONCURRENT and self._lock_conflicts > _LOCK_CONFLICTS_MAX
-            ):
+            is_lock_conflict = rejection.cause is Cause.CONCURRENT
+            if is_lock_conflict:
+                self._lock_conflicts += 1
+            if stop - start == 1 or (is_lock_conflict and self._lock_conflicts > _LOCK_CONFLICTS_MAX):
                 for change in changes[start:stop]:
                     self._reject(batch, change, rejection)
             else:
@@ -590,19 +587,19 @@ class _Attempt:
             if database.fetch_totals_where(selection, condition, parameters) == (len(changes), expected):
                 return
         parsers = [*map(database.make_parser, fields)]
-        stored_rows: defaultdict[int, list[Row]] = defaultdict(list)
+        stored_rows: defaultdict[int | None, list[Row]] = defaultdict(list)
         key_by_identity = {
             normalize_row(batch.rows.load(change.key)[: selection.key_length], selection.key): change.key
             for change in changes
         }
         for _, _, raw in database.read_rows(selection, fields, condition, parameters):
             row = convert_row(parsers, raw)
-            stored_rows[key_by_identity.get(normalize_row(row[: selection.key_length], selection.key), -1)].append(row)
+            stored_rows[key_by_identity.get(normalize_row(row[: selection.key_length], selection.key))].append(row)
         for change in changes:
             if rejection := _compare_stored_row(batch, batch.rows.load(change.key), stored_rows[change.key]):
                 self._reject(batch, change, rejection)
         # Without a unique index, 'Ann' can be inserted beside 'ann'. No statement could then address just one of them.
-        if stored_rows[-1] and len(self._list_accepted(batch)) == len(changes):
+        if stored_rows[None] and len(self._list_accepted(batch)) == len(changes):
             for change in changes:
                 self._reject(batch, change, _EQUAL_KEY)
 
@@ -616,7 +613,9 @@ class _Attempt:
     def _verify_parents(self, batch: Batch) -> None:
         """Reject the written rows whose parent is missing, and lock the other parents."""
         target, is_enforcing = batch.target, self._is_enforcing(batch)
-        for foreign_key in () if is_enforcing and not self.is_joint else target.outgoing:
+        if is_enforcing and not self.is_joint:
+            return  # The database has checked each statement.
+        for foreign_key in target.outgoing:
             if not (changes := self._list_accepted(batch)):
                 return
             # The foreign key may be defined on a partition.

@@ -23,8 +23,10 @@ class StrictCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments as Click does, after checking for repetitions."""
+        if ctx.resilient_parsing:  # Shell completion must not fail.
+            return super().parse_args(ctx, args)
         _, _, given = self.make_parser(ctx).parse_args(list(args))
-        for option in () if ctx.resilient_parsing else given:
+        for option in given:
             if isinstance(option, click.Option) and not (option.multiple or option.is_flag) and given.count(option) > 1:
                 raise click.UsageError(f"{option.opts[0]} can be given only once", ctx)
         return super().parse_args(ctx, args)

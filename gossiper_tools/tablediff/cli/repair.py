@@ -1,4 +1,4 @@
-"""Implements the ``tablediff repair`` command."""
+"""Implements the ``tablediff repair`` and ``tablediff undo`` commands."""
 
 from __future__ import annotations
 
@@ -220,9 +220,8 @@ def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
             shutil.copyfileobj(statements, sql_file)
     elif output == "text":
         for line in islice(statements, _SQL_PREVIEW_LINES):
-            click.echo(
-                escape_controls(line[:_SQL_PREVIEW_WIDTH].rstrip("\n")) + "..." * (len(line) > _SQL_PREVIEW_WIDTH)
-            )
+            text = escape_controls(line[:_SQL_PREVIEW_WIDTH].rstrip("\n"))
+            click.echo(f"{text}..." if len(line) > _SQL_PREVIEW_WIDTH else text)
         if hidden_count := sum(1 for _ in statements):
             lines = "line" if hidden_count == 1 else "lines"
             click.echo(f"... and {hidden_count:,} more {lines}; use --sql FILE to write all of them", err=True)
@@ -230,14 +229,13 @@ def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
 
 def _print_results(results: Sequence[TableRepair], output: str, *, applied: bool, goal: str = "equal") -> None:
     for result in results:
+        has_written = applied and any((result.inserted, result.updated, result.deleted, result.unconfirmed))
         if output == "json":
             content = asdict(result)
             if result.error:  # A misplaced URL is taken for a table name.
                 content |= {"table": redact_arguments(result.table), "error": redact_arguments(result.error)}
             click.echo(format_json_line(content | {"completed": result.completed}))
-        elif not result.error or (
-            applied and (result.inserted or result.updated or result.deleted or result.unconfirmed)
-        ):
+        elif has_written or not result.error:
             # In a dry run, standard output has the SQL.
             click.echo(format_summary(result, applied=applied, goal=goal), err=not applied)
 

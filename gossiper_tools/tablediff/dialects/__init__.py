@@ -3,7 +3,7 @@
 Each dialect is a package whose ``database`` module provides ``connect``, which returns a
 :class:`~gossiper_tools.tablediff.dialects.base.Database`, and whose ``target`` module provides ``create_target``, which
 returns a :class:`~gossiper_tools.tablediff.dialects.target.Target`. To support another database, write one such
-package and add its URL scheme to ``_DIALECT_BY_SCHEME``.
+package and add its URL scheme to ``_DIALECT_BY_SCHEME`` and to the grammar in ``urls``.
 """
 
 from __future__ import annotations

@@ -232,7 +232,8 @@ class Server(Database):
         """Yield the key, the digest and the ``fields`` of each selected row that matches ``condition``."""
         columns = [self.render_key(selection), self.render_row_digest(selection), *map(self.render_value, fields)]
         query = f"select {', '.join(columns)} {self.render_from(selection, condition)}{suffix}"
-        for row in (self.stream if fields else self.execute)(query, parameters):  # Buffering digests is faster.
+        run_query = self.stream if fields else self.execute  # Buffering digests is faster.
+        for row in run_query(query, parameters):
             yield int(row[0]) % 2**64, int(row[1]) % 2**64, row[2:]
 
     def read_rows_by_key(self, selection: Selection, fields: Sequence[Field], keys: U64) -> Iterator[RawRow]:

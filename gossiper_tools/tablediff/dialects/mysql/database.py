@@ -84,6 +84,7 @@ _CAUSE_BY_CODE: Final = {
     **dict.fromkeys((1690, 3140, 3141, 3157, 3643, 3819, 3854, 3988, 4025, 4078), Cause.PERMANENT),
 }
 _NO_SUCH_TABLE_CODE: Final = 1146
+_ACCESS_DENIED_CODES: Final = (1142, 1143)
 #: The largest unsigned integer. Adding to it raises an error, which SQL has no other way to do in a query.
 _OVERFLOW_OPERAND: Final = str(2**64 - 1)
 #: The room that a packet needs besides its statements.
@@ -402,10 +403,10 @@ class Mysql(Server):
         schema, name = map(re.escape, (table.name.schema, table.name.name))
         with suppress(pymysql.MySQLError), self._monitor_connection.cursor() as cursor:
             cursor.execute(query)
-            return any(
-                re.search(rf"(?<![\w.])({schema}\.){'?' * (default_schema == table.name.schema)}{name}(?![\w.])", text)
-                for default_schema, text in ((row[0], row[1].replace("`", "")) for row in cursor.fetchall())
-            )
+            for default_schema, statement in cursor.fetchall():
+                qualifier = rf"({schema}\.)?" if default_schema == table.name.schema else rf"{schema}\."
+                if re.search(rf"(?<![\w.]){qualifier}{name}(?![\w.])", statement.replace("`", "")):
+                    return True
         return False
 
     @cached_property
@@ -425,7 +426,7 @@ class Mysql(Server):
         try:
             self.execute(f"select 1 from {self.quote(schema or self._default_schema or '')}.`tablediff probe` limit 0")
         except DatabaseError as error:
-            return getattr(error.__cause__, "args", ())[:1] != (_NO_SUCH_TABLE_CODE,)
+            return _get_error_code(error.__cause__) != _NO_SUCH_TABLE_CODE
         return False
 
     def search_tables(self, schema: str | None, name: str) -> list[TableName]:
@@ -501,7 +502,7 @@ class Mysql(Server):
             # The asterisk skips invisible columns, but SHOW CREATE TABLE needs a privilege on the whole table.
             return "" if is_view else str(self.execute(f"show create table {table}")[0][1])
         except DatabaseError as error:
-            if getattr(error.__cause__, "args", ())[:1] not in ((1142,), (1143,)):
+            if _get_error_code(error.__cause__) not in _ACCESS_DENIED_CODES:
                 raise
             return None
 
@@ -633,7 +634,7 @@ class Mysql(Server):
         try:
             yield
         except pymysql.MySQLError as error:
-            code, reason = error.args[0] if error.args else 0, _format_error(error)
+            code, reason = _get_error_code(error), _format_error(error)
             message = f"{self.display_name}: {reason}"
             if not self._connection.open:
                 raise ConnectionLostError(message) from error
@@ -648,6 +649,10 @@ class Mysql(Server):
             if cause := _CAUSE_BY_CODE.get(code):
                 raise UnwritableRowsError(reason, cause, database=self.display_name) from error
             raise DatabaseError(message) from error
+
+
+def _get_error_code(error: BaseException | None) -> Any:
+    return error.args[0] if error is not None and error.args else None
 
 
 def _format_error(error: Exception) -> str:

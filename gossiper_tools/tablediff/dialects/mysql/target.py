@@ -138,9 +138,8 @@ class _MysqlTarget(Target):
 
     def _inspect_hidden_references(self) -> None:
         name = self.table.name
-        self._is_catalog_partial = {
-            (verb, schema) for verb, schema, _ in self._list_grants("REFERENCES") if verb == "REVOKE" or schema == "*"
-        } != {("GRANT", "*")}
+        grants = {(verb, schema) for verb, schema, _ in self._list_grants("REFERENCES")}
+        self._is_catalog_partial = ("GRANT", "*") not in grants or any(verb == "REVOKE" for verb, _ in grants)
         if self._is_catalog_partial and Risk.HIDDEN_REFERENCES in self.database.allowed_risks:
             self._is_catalog_partial = False
             self.notes["references"] = (

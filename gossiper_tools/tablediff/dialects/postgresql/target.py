@@ -220,11 +220,8 @@ class _PostgresqlTarget(Target):
     def wait_for_replication(self) -> None:
         """Wait until every subscription has applied what the source has committed, which includes what we read."""
         source, table = self.request.source, self.request.source_selection.table
-        is_published_table = (table.engine, table.name, table.unwritable_reason) == (
-            self.table.engine,
-            self.table.name,
-            None,
-        )
+        is_same_table = (table.engine, table.name) == (self.table.engine, self.table.name)
+        is_published_table = is_same_table and table.unwritable_reason is None
         if self._subscriptions and is_published_table:
             source.refresh()
             ((self._replicated_xid,),) = source.execute("select pg_snapshot_xmin(pg_current_snapshot())::xid::text")
@@ -295,9 +292,8 @@ class _PostgresqlTarget(Target):
                 continue
             state, can_update = self._fetch_sequence(name, start, step, limit)
             # A dry run does not advance the sequence, but its later batches must build on the earlier ones.
-            if (position := self.sequence_positions.get(name)) is not None and (
-                position - state.next_value
-            ) * step >= 0:
+            position = self.sequence_positions.get(name)
+            if position is not None and (position - state.next_value) * step >= 0:
                 state = replace(state, next_value=position + step, is_used=True)
             position, obstacle = plan_advance(state, values, source_start=source_start)
             if obstacle is not None:
