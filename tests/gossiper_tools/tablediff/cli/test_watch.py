@@ -56,6 +56,11 @@ def _find_free_port() -> int:
         return port
 
 
+def _read_metrics(address: str) -> str:
+    with urlopen(f"http://{address}/metrics", timeout=10) as response:
+        return str(response.read().decode())
+
+
 def test_watch_exits_when_tables_drift(new_database: NewDatabase, capsys: pytest.CaptureFixture[str]) -> None:
     url = new_database("sqlite", *ORDERS)
     other = new_database("sqlite", *ORDERS, "delete from orders where id = 2")
@@ -102,8 +107,7 @@ def test_watch_with_webhook_reports_drift_and_keeps_running(
                     content = notifications.get(timeout=30)
                     assert content["text"] == "orders: 2 rows in A, 2 in B; 1 changed"
                     assert (content["table"], content["changed"]) == ("orders", 1)
-                with urlopen(f"http://{address}/metrics", timeout=10) as response:
-                    assert 'tablediff_rows_differing{table="orders"} 1.0' in response.read().decode()
+                assert 'tablediff_rows_differing{table="orders"} 1.0' in _read_metrics(address)
                 process.send_signal(stop_signal)
                 assert process.wait(30) == 0
             finally:
@@ -141,23 +145,32 @@ def test_failure_is_not_hidden_by_differing_rows(new_database: NewDatabase) -> N
 def test_rejected_table_is_reported_until_it_recovers(new_database: NewDatabase) -> None:
     urls = new_database("sqlite", *ORDERS), new_database("sqlite", *ORDERS)
     address = f"127.0.0.1:{_find_free_port()}"
-
-    def read_metrics() -> str:
-        with urlopen(f"http://{address}/metrics", timeout=10) as response:
-            return str(response.read().decode())
-
     with _serve_webhook() as (url, posts), _start_watch(*urls, "--webhook", url, "--metrics", address) as process:
         assert process.stdout is not None
         assert process.stdout.readline().endswith("equal\n")
         run_sql(urls[1], "alter table orders rename to old_orders")
         assert "orders" in posts.get(timeout=20)["error"]
-        metrics = read_metrics()
+        metrics = _read_metrics(address)
         assert 'tablediff_comparison_failed{table="orders"} 1.0' in metrics
         assert "tablediff_compared_timestamp_seconds{" in metrics
         assert "tablediff_rows_differing{" not in metrics
         run_sql(urls[1], "alter table old_orders rename to orders")
         assert any(process.stdout.readline().endswith("equal\n") for _ in range(20))
-        assert 'tablediff_comparison_failed{table="orders"} 0.0' in read_metrics()
+        assert 'tablediff_comparison_failed{table="orders"} 0.0' in _read_metrics(address)
+
+
+@pytest.mark.slow
+def test_undecided_table_has_a_metric_and_no_notification(new_database: NewDatabase) -> None:
+    urls = new_database("sqlite", *ORDERS), new_database("sqlite", *ORDERS)
+    address = f"127.0.0.1:{_find_free_port()}"
+    options = ("--where", "id = 3", "--metrics", address)
+    with _serve_webhook() as (url, posts), _start_watch(*urls, *options, "--webhook", url) as process:
+        assert process.stdout is not None
+        assert "undecided" in process.stdout.readline()
+        assert 'tablediff_undecided{table="orders"} 1.0' in _read_metrics(address)
+        run_sql(urls[0], "insert into orders values (3, 'c')")
+        assert posts.get(timeout=30)["outcome"] == "different"
+        assert 'tablediff_undecided{table="orders"} 0.0' in _read_metrics(address)
 
 
 @pytest.mark.slow
