@@ -12,6 +12,7 @@ A change may be committed only with or after its prerequisites. There are two ki
 
 from __future__ import annotations
 
+import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -167,5 +168,6 @@ def _read_reference(selection: Selection, row: Row | None, names: Sequence[str])
 
 
 def _fold(reference: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a reference as the usual collations compare it."""
-    return tuple(text.casefold().rstrip() for text in reference)
+    """Return a reference without case, accents and trailing spaces, which MySQL's default collations ignore."""
+    texts = (unicodedata.normalize("NFKD", text).casefold().rstrip() for text in reference)
+    return tuple("".join(char for char in text if not unicodedata.combining(char)) for text in texts)

@@ -88,6 +88,18 @@ def test_child_is_written_only_once_its_reference_means_its_parent(new_database:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("reference", ["ZOE ", "zoë"])
+def test_reference_means_the_parent_that_its_collation_equates(new_database: NewDatabase, reference: str) -> None:
+    schema = [statement.replace("integer", "varchar(9) collate utf8mb4_general_ci") for statement in SHOP]
+    a, b = (new_database(M, *schema, f"insert into users values ('zoe', '{email}')") for email in ("ann", "bob"))
+    run_sql(a, f"insert into orders values ('1', '{reference}')")
+    repair_schema(a, b, key=["users.email"], delete=False, apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == []
+    repair_schema(a, b, key=["users.email"], apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == [("1", "ann")]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("type_", ["oid", "oid[]", "lo", "lo[]", "attachment"])
 def test_large_object_is_not_taken_for_a_value(new_database: NewDatabase, type_: str) -> None:
     types = ("create domain lo as oid", "create type attachment as (name text, body lo)")
