@@ -80,6 +80,13 @@ def test_condition_that_selects_nothing_is_undecided(
         assert "no row" in "".join(capsys.readouterr())
 
 
+def test_repair_that_deletes_all_selected_rows_is_completed(new_database: NewDatabase) -> None:
+    schema = "create table t (id integer primary key)"
+    a, b = new_database("sqlite", schema), new_database("sqlite", schema, "insert into t values (1)")
+    result = repair(a, b, table="t", source="A", where="id > 0", apply=True, lag_seconds=0)
+    assert (result.deleted, result.completed, result.notes) == (1, True, ())
+
+
 def test_key_that_is_unique_only_within_the_condition_is_not_repaired(new_database: NewDatabase) -> None:
     schema = "create table t (email text, is_active int, n int)"
     a, b = (new_database("sqlite", schema, f"insert into t values ('x', 0, 0), ('x', 1, {n})") for n in (1, 2))
