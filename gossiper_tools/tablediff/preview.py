@@ -194,8 +194,12 @@ class _Forecast:
                 self._add_references(batch, foreign_key, indices)
             elif not is_unchanged or any(target.table.get_column(name).is_generated for name in foreign_key.columns):
                 self._rejections |= {(target, change.key): _UNCHECKED for change in batch.changes}
-        if batch.action is Action.DELETE:
-            return
+        if batch.action is not Action.DELETE:
+            self._add_parent_values(batch)
+
+    def _add_parent_values(self, batch: Batch) -> None:
+        """Record that the written rows provide values which other rows may reference."""
+        target = batch.target
         for foreign_key in target.incoming:
             if len(indices := target.selection.find_indices(foreign_key.parent_columns)) == len(foreign_key.columns):
                 for change, row in zip(batch.changes, batch.load_rows(), strict=True):
