@@ -651,8 +651,9 @@ class Mysql(Server):
             raise DatabaseError(message) from error
 
 
-def _get_error_code(error: BaseException | None) -> Any:
-    return error.args[0] if error is not None and error.args else None
+def _get_error_code(error: BaseException | None) -> int:
+    code: int = error.args[0] if error is not None and error.args else 0
+    return code
 
 
 def _format_error(error: Exception) -> str:
