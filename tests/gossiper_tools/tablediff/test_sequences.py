@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+
 import pytest
 from sql_servers import SqlServer, run_sql
 
@@ -20,6 +22,16 @@ def test_sequence_stays_out_of_another_sites_range(postgresql: SqlServer, other_
     assert result.completed
     assert any("setval" in note for note in result.notes) == is_noted
     assert run_sql(b, "insert into t default values returning id") == [(1,)]
+
+
+def test_dry_run_advances_a_sequence_only_in_its_script(postgresql: SqlServer) -> None:
+    schema = "create table t (id serial primary key)"
+    a, b = postgresql.new_database(schema, "insert into t values (7)"), postgresql.new_database(schema)
+    script = io.StringIO()
+    assert "would" in repair(a, b, table="t", source="A", sql=script, lag_seconds=0).notes[0]
+    assert run_sql(b, "select nextval('t_id_seq')") == [(1,)]
+    run_sql(b, script.getvalue())
+    assert run_sql(b, "select nextval('t_id_seq')") == [(8,)]
 
 
 def test_privilege_to_advance_a_sequence_is_needed_only_if_it_must_move(postgresql: SqlServer) -> None:
