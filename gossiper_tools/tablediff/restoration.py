@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
-from gossiper_tools.tablediff.connections import ConnectionPool
+from gossiper_tools.tablediff.connections import parse_risks
+from gossiper_tools.tablediff.dialects import open_database
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.dialects.target import WriteRequest
 from gossiper_tools.tablediff.difference import TableDifference
-from gossiper_tools.tablediff.errors import Rejection, TableRejectedError, TablesError
+from gossiper_tools.tablediff.errors import Outcome, Rejection, TableRejectedError, TablesError
 from gossiper_tools.tablediff.iblt import U64, Elements
 from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.runs import Run, TableRepair
 from gossiper_tools.tablediff.spool import RowSpool
-from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile, list_columns
+from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile
 
 #: The number of entries that are compared with the table at a time, which bounds the memory.
 _ENTRIES_PER_LOOKUP: Final = 300_000
@@ -45,6 +47,16 @@ def undo(url: str, undo_file: str | os.PathLike[str], *, allow: Collection[str] 
     return UndoRun().execute(url, Path(undo_file), allow)
 
 
+@contextmanager
+def _connect(url: str, allow: Collection[str]) -> Iterator[Database]:
+    with open_database(url, writable=True, allowed_risks=parse_risks(allow)) as database:
+        try:
+            yield database
+        except KeyboardInterrupt:
+            database.cancel()  # A server does not notice a closed connection until its query has finished.
+            raise
+
+
 class _UndoJob(TableJob):
     """The restoration of one table."""
 
@@ -57,7 +69,7 @@ class _UndoJob(TableJob):
     def compare(self) -> None:
         """Find the rows that are not in their original state, or raise :class:`TableRejectedError`."""
         table = self.database.describe(self._saved.table_name)
-        if list_columns(table) != self._saved.columns:
+        if table.list_columns() != self._saved.columns:
             raise TableRejectedError("its columns have been altered since the repair")
         self.selection = self._saved.select_stored_columns(table)
         self._changed_keys, differences = [], []
@@ -70,6 +82,7 @@ class _UndoJob(TableJob):
                 raise TableRejectedError("the key of a repaired row is no longer unique; remove the duplicate")
             changed_keys = [key for key, saved in entries.items() if digests.get(key) not in saved]
             self._changed_keys += changed_keys
+            # A row under a key that the repair has deleted is a new one, and must not get the old one's children.
             self.reused_keys.update(key for key in changed_keys if entries[key].written is None)
             self._file.mark_restored(
                 self._table_id, (key for key, saved in entries.items() if digests.get(key) == saved.original)
@@ -79,7 +92,9 @@ class _UndoJob(TableJob):
             )
             restored_keys = np.array([key for key, saved in entries.items() if saved.is_restored], np.uint64)
             differences.append(TableDifference.from_elements(original, current).exclude_keys(restored_keys))
-        self.record_comparison(TableDifference.union(differences), TableDifference.union([]))
+        difference = TableDifference.union(differences)
+        outcome = Outcome.DIFFERENT if len(difference.keys) else Outcome.EQUAL
+        self.record_comparison(difference, TableDifference.union([]), outcome)
 
     def find_unmatched_keys(self) -> U64:
         return np.union1d(self.differing_keys, np.array(self._changed_keys, np.uint64))
@@ -104,11 +119,9 @@ class UndoRun(Run[_UndoJob]):
         with (
             self.note_partial_results(),
             file.open() as (address, risks),
-            ConnectionPool((url, url), allow=[*allow, *risks], writable=0) as pool,
-            pool.acquire(has_deadline=False) as connections,
+            _connect(url, [*allow, *risks]) as database,
         ):
-            database = connections.databases[0]
-            connections.refresh()
+            database.refresh()
             # The source has exactly the rows that the repair wrote, so an undo there would go through.
             if (actual := database.fetch_address()) != address:
                 raise TablesError(f"nothing was written: {path} belongs to {address}, and not to {actual}")

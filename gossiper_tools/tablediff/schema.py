@@ -104,6 +104,10 @@ class Table:
     unwritable_reason: str | None = None
     """Why the table can only be read, as a predicate such as "is a view", or None if it can be written."""
 
+    def list_columns(self) -> list[list[str]]:
+        """Return the name and the type of each column, as lists so that they survive a round trip through JSON."""
+        return [[column.name, column.type] for column in self.columns]
+
     def get_column(self, name: str) -> Column:
         """Return the column that has exactly this name."""
         return next(column for column in self.columns if column.name == name)
@@ -125,6 +129,11 @@ class Field:
     def name(self) -> str:
         """The name of the column."""
         return self.column.name
+
+    @property
+    def is_uuid_in_text(self) -> bool:
+        """Whether the values are UUIDs in a text column of a server."""
+        return self.kind is Kind.UUID and self.column.kind is Kind.TEXT
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +199,7 @@ _NamePair = tuple[str | None, str | None]
 
 
 def create_selections(
-    tables: tuple[Table, Table], options: ColumnOptions, *, where: str | None = None, use_native_hash: bool = False
+    tables: tuple[Table, Table], options: ColumnOptions, *, where: str | None, use_native_hash: bool
 ) -> tuple[Selection, Selection]:
     """Return matching selections for two tables.
 
@@ -309,11 +318,9 @@ def has_canonical_text(selections: tuple[Selection, Selection]) -> bool:
     case for a float that is compared with another type or engine, which may choose other digits for the same value.
     """
     is_same_engine = selections[0].table.engine == selections[1].table.engine
-    return not any(
-        first.kind is Kind.JSON
-        or (
-            Kind.FLOAT in (first.column.kind, second.column.kind)
-            and not (is_same_engine and first.column.kind is second.column.kind)
-        )
-        for first, second in zip(selections[0].fields, selections[1].fields, strict=True)
-    )
+    for first, second in zip(selections[0].fields, selections[1].fields, strict=True):
+        has_float = Kind.FLOAT in (first.column.kind, second.column.kind)
+        has_same_format = is_same_engine and first.column.kind is second.column.kind
+        if first.kind is Kind.JSON or (has_float and not has_same_format):
+            return False
+    return True

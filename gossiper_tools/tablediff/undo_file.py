@@ -8,6 +8,7 @@ These invariants hold:
 3. If a row is written again, its entry keeps the first state, unless another session has changed the row in between.
    An undo then returns to what that session wrote.
 4. A row is restored only once. Otherwise a second undo would bring back a row that the application has deleted since.
+   The comparison after the writes records this, so an interrupted undo leaves it to the next one.
 5. If a reference does not include the key of its parent, the parent has an entry too, as if it had been restored.
    An undo can then tell whether the reference still means the same row.
 """
@@ -76,7 +77,7 @@ class SavedTable(NamedTuple):
         """Describe the table that a repair writes."""
         table, key = selection.table, [field.name for field in selection.key]
         flags = (selection.has_integer_key, selection.use_native_hash)
-        return cls(table.name.schema, table.name.name, list_columns(table), key, *flags)
+        return cls(table.name.schema, table.name.name, table.list_columns(), key, *flags)
 
     @property
     def table_name(self) -> TableName:
@@ -88,11 +89,6 @@ class SavedTable(NamedTuple):
         others = [column for column in table.columns if column.name not in self.key and not column.is_generated]
         fields = tuple(map(Field.from_column, (*map(table.get_column, self.key), *others)))
         return Selection(table, fields, len(self.key), self.has_integer_key, use_native_hash=self.use_native_hash)
-
-
-def list_columns(table: Table) -> list[list[str]]:
-    """Return the name and the type of each column."""
-    return [[column.name, column.type] for column in table.columns]
 
 
 class UndoFile:

@@ -21,7 +21,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -208,6 +208,16 @@ def format_value(value: Value, other: Value = None) -> str | None:
     return f"'{text}'" if not isinstance(other, str) and text == format_value(other) else text
 
 
+def describe_key(fields: Sequence[Field], row: Row) -> dict[str, str | None]:
+    """Return the leading values of ``row`` as text, by the names of ``fields``."""
+    return {field.name: format_value(value) for field, value in zip(fields, row, strict=False)}
+
+
+def format_key(key: Mapping[str, str | None]) -> str:
+    """Return the text by which a message names a row, such as ``day 2026-01-31, shop 7``."""
+    return ", ".join(f"{name} {value}" for name, value in key.items())
+
+
 def escape_controls(text: str) -> str:
     """Replace line breaks and other unprintable characters, which a name or a value could use to forge output."""
     return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
@@ -235,7 +245,8 @@ def choose_time_format(kind: Kind, samples: Sequence[RawValue]) -> Converter:
     """
     pattern = _TIME if kind is Kind.TIME else _TIMESTAMP
     matches = [match.groupdict() for raw in samples if isinstance(raw, str) and (match := pattern.fullmatch(raw))]
-    separator = _find_most_common([match.get("separator") or "" for match in matches], " " * (kind is Kind.TIMESTAMP))
+    default_separator = " " if kind is Kind.TIMESTAMP else ""
+    separator = _find_most_common([match.get("separator") or "" for match in matches], default_separator)
     zone = _find_most_common([re.sub("[0-9]", "0", match.get("zone") or "").replace("-", "+") for match in matches], "")
     fractions = [match["fraction"] for match in matches if match["fraction"]]
     digits = _find_most_common([len(fraction) - 1 for fraction in fractions], 6)

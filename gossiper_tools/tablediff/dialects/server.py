@@ -72,7 +72,7 @@ class Server(Database):
         """Return a function that converts the text of a value to a database-independent value."""
         if field.kind is Kind.NUMBER:
             return float if field.column.kind is Kind.FLOAT else int if field.column.is_integer else Decimal
-        return parse_uuid if field.kind is Kind.UUID and field.column.kind is Kind.TEXT else lambda raw: raw
+        return parse_uuid if field.is_uuid_in_text else lambda raw: raw
 
     def render_row_text(self, fields: Sequence[Field], *, is_numbered: bool) -> str:
         """Return SQL that joins the values of ``fields`` into one unambiguous string.
@@ -232,7 +232,8 @@ class Server(Database):
         """Yield the key, the digest and the ``fields`` of each selected row that matches ``condition``."""
         columns = [self.render_key(selection), self.render_row_digest(selection), *map(self.render_value, fields)]
         query = f"select {', '.join(columns)} {self.render_from(selection, condition)}{suffix}"
-        for row in (self.stream if fields else self.execute)(query, parameters):  # Buffering digests is faster.
+        run_query = self.stream if fields else self.execute  # Buffering digests is faster.
+        for row in run_query(query, parameters):
             yield int(row[0]) % 2**64, int(row[1]) % 2**64, row[2:]
 
     def read_rows_by_key(self, selection: Selection, fields: Sequence[Field], keys: U64) -> Iterator[RawRow]:

@@ -18,14 +18,7 @@ import numpy as np
 
 from gossiper_tools.tablediff.capacity import CAPACITY_SQL, Capacity
 from gossiper_tools.tablediff.dialects.postgresql.database import FORMAT_SETTINGS, Postgresql, get_details
-from gossiper_tools.tablediff.dialects.target import (
-    Action,
-    ForeignKey,
-    Parameters,
-    Target,
-    WriteRequest,
-    is_uuid_in_text,
-)
+from gossiper_tools.tablediff.dialects.target import Action, ForeignKey, Parameters, Target, WriteRequest
 from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, Risk, TableRejectedError
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Column, Field, Kind, Table
@@ -227,11 +220,8 @@ class _PostgresqlTarget(Target):
     def wait_for_replication(self) -> None:
         """Wait until every subscription has applied what the source has committed, which includes what we read."""
         source, table = self.request.source, self.request.source_selection.table
-        is_published_table = (table.engine, table.name, table.unwritable_reason) == (
-            self.table.engine,
-            self.table.name,
-            None,
-        )
+        is_same_table = (table.engine, table.name) == (self.table.engine, self.table.name)
+        is_published_table = is_same_table and table.unwritable_reason is None
         if self._subscriptions and is_published_table:
             source.refresh()
             ((self._replicated_xid,),) = source.execute("select pg_snapshot_xmin(pg_current_snapshot())::xid::text")
@@ -302,9 +292,8 @@ class _PostgresqlTarget(Target):
                 continue
             state, can_update = self._fetch_sequence(name, start, step, limit)
             # A dry run does not advance the sequence, but its later batches must build on the earlier ones.
-            if (position := self.sequence_positions.get(name)) is not None and (
-                position - state.next_value
-            ) * step >= 0:
+            position = self.sequence_positions.get(name)
+            if position is not None and (position - state.next_value) * step >= 0:
                 state = replace(state, next_value=position + step, is_used=True)
             position, obstacle = plan_advance(state, values, source_start=source_start)
             if obstacle is not None:
@@ -356,7 +345,7 @@ class _PostgresqlTarget(Target):
             return format_number if column.type == "bool" else _encode_number
         if field.kind is Kind.BYTES:
             return lambda value: f"\\x{value.hex()}"
-        if is_uuid_in_text(field):
+        if field.is_uuid_in_text:
             ((modifier,),) = self.database.execute(
                 "select atttypmod - 4 from pg_attribute where attrelid = $1::regclass and attname = $2",
                 (self.table.sql_name, column.name),
