@@ -88,8 +88,6 @@ LMDB_READERS_MAX: Final = 512
 LMDB_MAP_BYTES: Final = 64 * 1024**3
 #: The maximum number of rows that one call to ``scan`` or ``get_many`` may request.
 ROWS_PER_READ_MAX: Final = 100_000
-#: The minimum interval between repeated log lines of the same kind, such as rejections for one reason.
-LOG_INTERVAL_SECONDS: Final = 60.0
 #: The number of finished repairs to keep, at about 1 kB each. It covers a year of daily repairs plus manual ones.
 HISTORY_REPAIRS_MAX: Final = 1_000
 #: The number of lines after which the repair history file is compacted.

@@ -28,11 +28,8 @@ _KEY_LENGTH: Final = struct.Struct("<I")
 _MIX_1: Final = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2: Final = np.uint64(0x94D049BB133111EB)
 _MIX_3: Final = np.uint64(0x9E3779B97F4A7C15)
-_FULL_MASK: Final = (2**64 - 1, 2**64 - 1)
 #: The number of rows that are mixed at a time, so that their columns stay in the CPU cache.
 _BLOCK_ROWS: Final = 16_384
-#: The masks for the high and low halves of an epoch digest. Tests narrow them to force collisions.
-EPOCH_DIGEST_MASK: tuple[int, int] = (2**64 - 1, 2**64 - 1)
 #: The highest hash epoch. It shares 32 bits on the wire with the hash version, and is followed by epoch 0.
 EPOCH_MAX: Final = 2**28 - 1
 
@@ -64,7 +61,7 @@ def token_of(key: bytes) -> int:
     return xxhash.xxh3_64_intdigest(key)
 
 
-def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int = 0) -> bytes:
+def row_digest(key: bytes, version: int, deleted: bool, value: bytes) -> bytes:
     """Return the digest of a row.
 
     Of two rows with the same key, the one with the higher (version, digest) wins. This order is total and depends only
@@ -75,13 +72,12 @@ def row_digest(key: bytes, version: int, deleted: bool, value: bytes, seed: int 
         version: The row version, from 0 to 2**64 - 1.
         deleted: Whether the row is a tombstone.
         value: The row value. It is hashed even for a tombstone, which is why stores reject tombstones with a value.
-        seed: The hash seed. Stored digests use 0, and are mixed with the hash epoch before they are compared.
 
     Returns:
         A 16-byte digest based on XXH3-128.
     """
     head = _KEY_LENGTH.pack(len(key)) + key + _VERSION_AND_FLAG.pack(version, deleted)
-    digest = xxhash.xxh3_128_digest(head + xxhash.xxh3_128_digest(value), seed)
+    digest = xxhash.xxh3_128_digest(head + xxhash.xxh3_128_digest(value))
     first_byte = (digest[0] & 0x7F) | (0x80 if deleted else 0)
     return first_byte.to_bytes(1, "big") + digest[1:]
 
@@ -129,8 +125,6 @@ def epoch_digests(digests: NDArray[np.uint64], epoch: int) -> NDArray[np.uint64]
         high ^= _finalize(low)
         mixed_digests[start : start + _BLOCK_ROWS, 0] = high
         mixed_digests[start : start + _BLOCK_ROWS, 1] = low
-    if EPOCH_DIGEST_MASK != _FULL_MASK:
-        mixed_digests &= np.array(EPOCH_DIGEST_MASK, np.uint64)
     return mixed_digests
 
 

@@ -55,10 +55,6 @@ class Index:
         self.tree.apply_changes(rows.tokens, rows.digests, np.ones(len(rows), np.int8))
         self.bank.apply_changes(rows.tokens, rows.versions, None)
 
-    def copy(self) -> Index:
-        """Return an independent copy."""
-        return Index(self.tree.copy(), self.bank.copy())
-
     def edges(self, token_range: TokenRange) -> list[TokenRange]:
         """Return the parts at either end of `token_range` that only partially cover a leaf or a bucket."""
         return find_edges(token_range, min(self.depth, BUCKET_LEVEL))
@@ -80,11 +76,6 @@ class Index:
     def equals(self, other: Index) -> bool:
         """Return True if `other` has the same epoch, tree nodes and symbols."""
         return self.tree.epoch == other.tree.epoch and self.tree.equals(other.tree) and self.bank.equals(other.bank)
-
-    @property
-    def nbytes(self) -> int:
-        """The memory that the index uses, in bytes."""
-        return self.tree.nbytes + self.bank.nbytes
 
 
 def _filter_rows(rows: RowDigests, ranges: list[TokenRange]) -> RowDigests:

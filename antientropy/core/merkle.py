@@ -86,10 +86,10 @@ class Level:
             self.counts.reshape(-1, FAN_OUT).sum(axis=1),
         )
 
-    def equals(self, other: Level, where: slice) -> bool:
-        """Return True if the selected nodes equal those of `other`."""
+    def equals(self, other: Level) -> bool:
+        """Return True if all nodes equal those of `other`."""
         return all(
-            bool((left[where] == right[where]).all())
+            np.array_equal(left, right)
             for left, right in ((self.high, other.high), (self.low, other.low), (self.counts, other.counts))
         )
 
@@ -278,7 +278,7 @@ class HashTree:
         Returns:
             True if all of these nodes are equal.
         """
-        return all(left.equals(right, slice(None)) for left, right in zip(self.levels, other.levels, strict=False))
+        return all(left.equals(right) for left, right in zip(self.levels, other.levels, strict=False))
 
     def is_consistent(self, level_last: int) -> bool:
         """Check that the inner nodes match their children.
@@ -289,9 +289,8 @@ class HashTree:
         Returns:
             True if every node above `level_last` is the combination of its children.
         """
-        all_nodes = slice(None)
         return all(
-            self.levels[level].equals(self.levels[level + 1].compute_parent(), all_nodes)
+            self.levels[level].equals(self.levels[level + 1].compute_parent())
             for level in range(min(level_last, self.depth))
         )
 

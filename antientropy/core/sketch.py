@@ -428,23 +428,3 @@ class SketchBank:
     def nbytes(self) -> int:
         """The memory that the symbols use, in bytes."""
         return self._symbols.tokens.nbytes + self._symbols.versions.nbytes + self._symbols.checksums.nbytes
-
-    def to_bytes(self) -> bytes:
-        """Serialize all symbols, at 24 bytes each. The epoch is not included."""
-        symbols = self._symbols
-        return b"".join(
-            column.astype("<u8").tobytes() for column in (symbols.tokens, symbols.versions, symbols.checksums)
-        )
-
-    @classmethod
-    def from_bytes(cls, data: bytes, epoch: int) -> SketchBank:
-        """Return a bank deserialized from `data`, the output of :meth:`to_bytes`.
-
-        Raises:
-            ValueError: `data` has the wrong length.
-        """
-        size = BUCKETS * PRECOMPUTED_SYMBOLS
-        if len(data) != size * 24:
-            raise ValueError(f"invalid sketch bank: expected {size * 24} bytes, got {len(data)}")
-        columns = np.frombuffer(data, "<u8").astype(np.uint64).reshape(3, size)
-        return cls(epoch, Symbols(columns[0].copy(), columns[1].copy(), columns[2].copy()))

@@ -205,15 +205,6 @@ class RepairPlan:
     conflicting: NDArray[np.bool_]
     """Whether any replica has a row with the winner's version but different content. Shape (m,)."""
 
-    def __len__(self) -> int:
-        """Return the number of differing tokens, including colliding ones."""
-        return len(self.tokens) + len(self.colliding_tokens)
-
-    @property
-    def local(self) -> RowStates:
-        """The rows of the coordinator's snapshot at the differing tokens."""
-        return self.replica_rows[0]
-
     @property
     def colliding_tokens(self) -> NDArray[np.uint64]:
         """The colliding tokens of all replicas, in ascending order."""

@@ -21,8 +21,6 @@ LEVEL_BITS: Final = 4
 BUCKET_LEVEL: Final = 2
 BUCKET_BITS: Final = LEVEL_BITS * BUCKET_LEVEL
 BUCKETS: Final = 1 << BUCKET_BITS
-BUCKET_FIRST_TOKENS: Final = np.arange(BUCKETS, dtype=np.uint64) << np.uint64(TOKEN_BITS - BUCKET_BITS)
-"""The first token of each bucket."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from enum import Enum
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc
 import grpc.aio
@@ -65,10 +65,6 @@ async def _abort_on_error(context: Context) -> AsyncIterator[None]:
     except (RepairError, StoreError) as error:
         code = next(code for error_type, code in _STATUS_CODES if isinstance(error, error_type))
         await context.abort(code, str(error))
-
-
-def _raise_unreachable() -> NoReturn:
-    raise AssertionError("unreachable: context.abort() always raises")
 
 
 class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
@@ -138,7 +134,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 held_ratio=replica.held_ratio,
                 held_ratios=replica.held_ratios,
             )
-        _raise_unreachable()
 
     async def Repair(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.RepairRequest, context: Context
@@ -196,7 +191,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                 raise RepairRequestError(f"limit must be at most {HISTORY_REPAIRS_MAX}, got {request.limit}")
             repairs = await self._service.history(request.limit or HISTORY_LIMIT_DEFAULT)
             return pb.ListHistoryResponse(now=self._clock(), repairs=_encode_repairs(repairs))
-        _raise_unreachable()
 
     async def CancelRepairs(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.CancelRepairsRequest, context: Context
@@ -224,7 +218,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
             cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
             return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
-        _raise_unreachable()
 
     async def SummarizeRepairs(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.SummarizeRepairsRequest, context: Context
@@ -251,7 +244,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
                     summaries = self._scheduler.annotate(summaries)
                 response.ranges.extend(encode_report(pb.RangeSummary(), summary) for summary in summaries)
             return response
-        _raise_unreachable()
 
     async def GetThrottle(  # noqa: N802 - the name is defined by the gRPC service
         self,
@@ -267,7 +259,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The current limit.
         """
-        return pb.GetThrottleResponse(throttle=encode_report(pb.Throttle(), self._service.throttle.status()))
+        return pb.GetThrottleResponse(throttle=pb.Throttle(bytes_per_second=self._service.throttle.bytes_per_second))
 
     async def SetThrottle(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.SetThrottleRequest, context: Context
@@ -285,8 +277,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.HasField("bytes_per_second"):
                 throttle.set_limit(request.bytes_per_second or None)
-            return pb.SetThrottleResponse(throttle=encode_report(pb.Throttle(), throttle.status()))
-        _raise_unreachable()
+            return pb.SetThrottleResponse(throttle=pb.Throttle(bytes_per_second=throttle.bytes_per_second))
 
     async def GetSchedule(  # noqa: N802 - the name is defined by the gRPC service
         self,
@@ -329,7 +320,6 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     async def _require_scheduler(self, context: Context) -> RepairScheduler:
         if self._scheduler is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node has no repair schedule")
-            _raise_unreachable()
         return self._scheduler
 
     def _resolve_keyspace(self, keyspace: str) -> str:
@@ -391,8 +381,8 @@ def _parse_options(request: pb.RepairRequest) -> RepairOptions:
     return RepairOptions(
         token_ranges=tuple(TokenRange(token_range.first, token_range.last) for token_range in request.token_ranges),
         primary_only=request.primary_only,
-        peers=_validate_names(request.peers, "replica", REPLICAS_MAX),
-        datacenters=_validate_names(request.datacenters, "data center", REPLICAS_MAX),
+        peers=_validate_names(request.peers, "replica"),
+        datacenters=_validate_names(request.datacenters, "data center"),
         mode=mode,
         full=request.full,
         force=request.force,
@@ -400,9 +390,9 @@ def _parse_options(request: pb.RepairRequest) -> RepairOptions:
     )
 
 
-def _validate_names(names: Sequence[str], label: str, count_max: int) -> tuple[str, ...]:
-    if len(names) > count_max:
-        raise RepairRequestError(f"too many {label} names: expected at most {count_max}, got {len(names)}")
+def _validate_names(names: Sequence[str], label: str) -> tuple[str, ...]:
+    if len(names) > REPLICAS_MAX:
+        raise RepairRequestError(f"too many {label} names: expected at most {REPLICAS_MAX}, got {len(names)}")
     for name in names:
         if not 0 < len(name) <= NAME_LENGTH_MAX or not name.isprintable():
             raise RepairRequestError(f"invalid {label} name: expected 1 to {NAME_LENGTH_MAX} printable characters")

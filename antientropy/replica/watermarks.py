@@ -254,11 +254,6 @@ def check_not_in_future(version: int, config: RepairConfig, now: float) -> None:
         raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
 
 
-def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig, now: float) -> None:
-    """Initialize the watermarks of a store as of ``now``, in seconds since the epoch, if versions are timestamps."""
-    watermark_store.initialize(compute_repair_version(config, now))
-
-
 def compute_repair_version(config: RepairConfig, started_at: float) -> int:
     """Return the cutoff version of a repair that starts at ``started_at``, or 0 if versions are not timestamps."""
     if config.version_at is None:

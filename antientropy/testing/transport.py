@@ -70,11 +70,6 @@ class MemoryConnection:
         self._source = source
         self._endpoint = endpoint
 
-    @property
-    def endpoint(self) -> str:
-        """The ``host:port`` of the peer."""
-        return self._endpoint
-
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
         """Send one request and return the response."""
         data = request.SerializeToString()

@@ -111,9 +111,9 @@ class TreeSearch:
         """Record every local row as a difference. Call this when the peer has no rows in the range."""
         self._compare(_Listing(0, np.zeros(1, np.int64), 0, False, False), RowsReply(RowDigests.empty(), TOKEN_MAX))
 
-    def list_nodes(self, bits: int, nodes: Indices, *, with_digests: bool = False) -> None:
+    def list_nodes(self, bits: int, nodes: Indices) -> None:
         """Queue a row listing for nodes whose hashes have not been compared."""
-        self._queue_listing(_Listing(bits, nodes, 0, with_digests, is_known_to_differ=False))
+        self._queue_listing(_Listing(bits, nodes, 0, with_digests=False, is_known_to_differ=False))
 
     def descend(self, bits: int, nodes: Indices, *, with_digests: bool = False) -> None:
         """Queue a descent into the given nodes."""

@@ -196,11 +196,6 @@ class Locator:
         counts.update(self._tree.rows_by_strategy)
         return {strategy: count for strategy, count in counts.items() if count}
 
-    @property
-    def has_inconsistent_tree(self) -> bool:
-        """Whether the trees differ even though the rows are equal, in which case one tree must be rebuilt."""
-        return bool(self._tree.inconsistent_nodes)
-
     def _fall_back_to_digests(self) -> None:
         """Start a digest comparison if the search found nothing, because equal versions can hide different content."""
         is_sketch_active = self._sketch is not None and not self._sketch.is_finished

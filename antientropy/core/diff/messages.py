@@ -258,11 +258,6 @@ class LocateRequest:
         parts = [part.encode() for part in (self.symbols, self.hashes, self.rows) if part is not None]
         return bytes((flags,)) + b"".join(parts)
 
-    @property
-    def nbytes(self) -> int:
-        """The encoded size in bytes."""
-        return len(self.encode())
-
     @classmethod
     def decode(cls, data: bytes) -> LocateRequest:
         """Return the request that `data` encodes.

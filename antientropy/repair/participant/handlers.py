@@ -20,7 +20,6 @@ any part of it is applied.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import aclosing, contextmanager
@@ -55,7 +54,7 @@ from antientropy.repair.participant.sessions import (
 )
 from antientropy.repair.participant.validation import Validator
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.client import PeerClient, ThrottleFunction, no_throttle
+from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
 from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
@@ -191,7 +190,6 @@ class RowHandlers:
             throttle=self._registry.throttle,
             executor=self._registry.executor,
         )
-        client.join_session()
         push_task = asyncio.create_task(
             client.push(partial(self._read_rows, session, tokens, unsent), sent_counts.append), name="repair send"
         )
@@ -254,8 +252,8 @@ class PeerService:
         transport: PeerTransport,
         executor: Executor,
         random: Random,
-        throttle: ThrottleFunction = no_throttle,
-        clock: Callable[[], float] = time.time,
+        throttle: ThrottleFunction,
+        clock: Callable[[], float],
         get_repaired_ranges: Callable[[str], Sequence[RepairedRange]] = lambda _keyspace: (),
     ) -> None:
         self._get_repaired_ranges = get_repaired_ranges

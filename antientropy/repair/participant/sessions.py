@@ -28,7 +28,7 @@ from antientropy.repair.membership import Membership, find_overlapping, is_cover
 from antientropy.repair.rpc.client import ThrottleFunction
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
-from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
+from antientropy.replica.watermarks import WatermarkStore, compute_repair_version
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
@@ -264,7 +264,8 @@ class SessionRegistry:
     async def initialize_watermarks(self, keyspace: str) -> None:
         """Initialize the watermarks, because a new store would look stale to a peer that calls before the start."""
         if not self.watermarks[keyspace].is_initialized:
-            await self.run_in_thread(initialize_watermarks, self.watermarks[keyspace], self.config, self.clock())
+            as_of = compute_repair_version(self.config, self.clock())
+            await self.run_in_thread(self.watermarks[keyspace].initialize, as_of)
 
     # --- sessions ---
 

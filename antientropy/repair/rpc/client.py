@@ -417,7 +417,7 @@ class PeerClient:
                 unstored = codec.decode_skipped(response.skipped, sent_tokens)
         finally:
             self._record_request("Push", started_at, find_bytes, row_bytes, attempt)
-        return TransferResult(rows_sent, response.rows_applied, row_bytes, unstored)
+        return TransferResult(rows_sent, response.rows_applied, unstored)
 
     async def send_rows(
         self, target: str, tokens: NDArray[np.uint64], on_progress: ProgressCallback = _ignore_progress
@@ -458,7 +458,7 @@ class PeerClient:
             unstored, unsent = (
                 codec.decode_skipped(part, tokens.tolist()) for part in (response.unstored, response.unsent)
             )
-        return TransferResult(response.rows_sent, response.rows_applied, response.row_bytes, unstored, unsent)
+        return TransferResult(response.rows_sent, response.rows_applied, unstored, unsent)
 
     async def heartbeat(self) -> None:
         """Renew the lease on the peer if the session is open.
@@ -468,10 +468,6 @@ class PeerClient:
         """
         if self._is_open:
             await self._call_unary("Heartbeat", pb.HeartbeatRequest(session=self.session), pb.HeartbeatResponse)
-
-    def join_session(self) -> None:
-        """Mark the session as open without contacting the peer, because the coordinator has already opened it."""
-        self._is_open = True
 
     async def close_session(self) -> None:
         """Close the session on the peer if it may be open. The client can be reused afterward."""

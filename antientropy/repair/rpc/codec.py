@@ -393,14 +393,14 @@ def decode_skipped(message: pb.SkippedRows, transfer_tokens: Collection[int]) ->
     return SkippedRows(tokens, [SkippedRow(row.token, row.key, row.reason) for row in message.listed])
 
 
-def encode_sums(sums: RowSums, skipped: SkippedRows | None = None) -> pb.MeasureResponse:
+def encode_sums(sums: RowSums, skipped: SkippedRows) -> pb.MeasureResponse:
     """Encode row totals as a Measure response."""
     return pb.MeasureResponse(
         rows=sums.rows,
         row_bytes=sums.row_bytes,
         tombstones=sums.tombstones,
         first_keys=sums.first_keys,
-        skipped=None if skipped is None else encode_skipped(skipped),
+        skipped=encode_skipped(skipped),
     )
 
 
@@ -533,8 +533,6 @@ class TransferResult:
     rows_sent: int
     rows_applied: int
     """The number of rows that superseded what the receiver had stored."""
-    row_bytes: int = 0
-    """The total size of the keys and values."""
     unstored: SkippedRows = field(default_factory=SkippedRows)
     """The rows that were sent, but that the receiver could not store."""
     unsent: SkippedRows = field(default_factory=SkippedRows)

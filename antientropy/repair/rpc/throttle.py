@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass
 from typing import Final
 
 from antientropy.errors import RepairRequestError
@@ -21,14 +20,6 @@ POLL_INTERVAL_SECONDS: Final = 1.0
 BURST_SECONDS: Final = 0.1
 #: Waits shorter than this are floating-point rounding errors and are skipped.
 _WAIT_SECONDS_MIN: Final = 1e-6
-
-
-@dataclass(frozen=True, slots=True)
-class ThrottleStatus:
-    """The state of the throttle, as shown by ``nodetool repair_admin throttle``."""
-
-    bytes_per_second: float | None
-    """The current limit, or None if there is no limit."""
 
 
 class Throttle:
@@ -67,13 +58,10 @@ class Throttle:
             )
         self._bytes_per_second = bytes_per_second
 
-    def status(self) -> ThrottleStatus:
-        """Return the state of the throttle.
-
-        Returns:
-            A status object with the current limit.
-        """
-        return ThrottleStatus(self._bytes_per_second)
+    @property
+    def bytes_per_second(self) -> float | None:
+        """The current limit, or None if there is no limit."""
+        return self._bytes_per_second
 
     async def acquire(self, size_bytes: int) -> None:
         """Wait until a message may be sent. Callers are served in FIFO order.

@@ -100,11 +100,6 @@ class CallError(AntiEntropyError):
 class PeerConnection(Protocol):
     """A client connection to one peer. No call outlives its deadline, even if the peer misbehaves."""
 
-    @property
-    def endpoint(self) -> str:
-        """The ``host:port`` of the peer."""
-        ...
-
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
         """Send one request and return the response.
 
@@ -249,11 +244,6 @@ class GrpcConnection:
         self._endpoint = endpoint
         self._channels = channels
         self._copy_channels = copy_channels
-
-    @property
-    def endpoint(self) -> str:
-        """The ``host:port`` of the peer."""
-        return self._endpoint
 
     async def unary(self, method: str, request: Message, timeout_seconds: float) -> Message:
         """Send one request and return the response."""

@@ -94,7 +94,7 @@ def search(local: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, 
     locator = Locator(local, remote_count=remote.tree.root.count, strategy=strategy, salt=77, rows_max=rows_max)
     while (request := locator.next_request()) is not None:
         decoded_request = LocateRequest.decode(request.encode())
-        assert request.nbytes == len(decoded_request.encode())
+        assert request.encode() == decoded_request.encode()
         reply = handle_request(decoded_request, remote)
         locator.feed(LocateReply.decode(reply.encode(decoded_request), request))
     return locator
@@ -112,7 +112,6 @@ def assert_matches_brute_force(local: Replica, remote: Replica, locator: Locator
     assert diff.local.versions.tolist() == expected.local.versions.tolist()
     assert diff.local.digests.tolist() == expected.local.digests.tolist()
     assert diff.remote.versions.tolist() == expected.remote.versions.tolist()
-    assert not locator.has_inconsistent_tree
     assert locator.complete_to == TOKEN_MAX
     assert sum(locator.rows_by_strategy.values()) == len(expected)
 
@@ -253,7 +252,6 @@ def test_repeated_passes_converge(
             if local.tree.root == remote.tree.root:
                 break
             locator = search(local, remote, strategy, rows_max=rows_max)
-            assert not locator.has_inconsistent_tree
             diff = locator.difference
             assert len(diff)
             local_rows, remote_rows = apply_difference(local.all_rows, remote.all_rows, diff)
@@ -302,13 +300,13 @@ def test_cheapest_strategy_in_bytes_is_chosen() -> None:
     assert Strategy.ROWS in search(Replica(rows), Replica(rows_with_gap)).rows_by_strategy
 
 
-def test_inconsistent_tree_is_detected() -> None:
+def test_inconsistent_tree_ends_in_a_complete_search_without_differences() -> None:
     rows = make_random_rows(1_000, 1)
     local, remote = Replica(rows), Replica(rows)
     remote.tree = HashTree.build(update_rows(rows, slice(4, 5), 0))
     for strategy in STRATEGIES:
         locator = search(local, remote, strategy)
-        assert locator.has_inconsistent_tree
+        assert locator.complete_to == TOKEN_MAX
         assert not len(locator.difference)
 
 
@@ -384,7 +382,7 @@ def test_search_terminates_if_hashes_always_differ() -> None:
                 leaves=None if level < 2 else RowsReply(rows_per_reply.rows, rows_per_reply.last),
             )
         locator.feed(reply)
-    assert locator.has_inconsistent_tree
+    assert locator.complete_to == TOKEN_MAX
     assert not len(locator.difference)
 
 

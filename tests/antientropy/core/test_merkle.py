@@ -211,11 +211,9 @@ def test_token_range_intersection_and_is_full() -> None:
     assert not TokenRange(1, TOKEN_MAX).is_full
 
 
-@given(st.binary(max_size=9), st.integers(0, 2**64 - 1), st.booleans(), st.binary(max_size=9), st.integers(0, 9))
-def test_first_bit_of_a_digest_is_the_tombstone_flag(
-    key: bytes, version: int, deleted: bool, value: bytes, seed: int
-) -> None:
-    digest = hashing.row_digest(key, version, deleted, value, seed)
+@given(st.binary(max_size=9), st.integers(0, 2**64 - 1), st.booleans(), st.binary(max_size=9))
+def test_first_bit_of_a_digest_is_the_tombstone_flag(key: bytes, version: int, deleted: bool, value: bytes) -> None:
+    digest = hashing.row_digest(key, version, deleted, value)
     assert len(digest) == 16
     assert bool(digest[0] & 0x80) is deleted
 
@@ -227,9 +225,8 @@ def test_digest_depends_on_every_field_and_on_field_boundaries() -> None:
         hashing.row_digest(b"ab", 2, False, b"c"),
         hashing.row_digest(b"ab", 1, True, b"c"),
         hashing.row_digest(b"ab", 1, False, b"d"),
-        hashing.row_digest(b"ab", 1, False, b"c", seed=1),
     }
-    assert len(digests) == 6
+    assert len(digests) == 5
 
 
 @given(st.lists(st.binary(min_size=16, max_size=16), max_size=9))
@@ -268,12 +265,12 @@ def test_sets_that_collide_under_one_epoch_differ_under_another() -> None:
         result: list[int] = np.bitwise_xor.reduce(hashing.epoch_digests(digests[rows], epoch), axis=0).tolist()
         return result
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(hashing, "EPOCH_DIGEST_MASK", (0xFF, 0))
-        first = np.array([0, 1])
-        target = xor_digests(1, first)
-        pairs = [np.array([2, index]) for index in range(3, 2_000)]
-        colliding = [pair for pair in pairs if xor_digests(1, pair) == target]
-        assert 2 <= len(colliding) <= 30
-        assert sum(xor_digests(2, pair) == xor_digests(2, first) for pair in colliding) <= 2
+    def is_colliding(epoch: int, pair: NDArray[np.int64]) -> bool:
+        return xor_digests(epoch, pair)[0] % 256 == xor_digests(epoch, first)[0] % 256
+
+    first = np.array([0, 1])
+    pairs = [np.array([2, index]) for index in range(3, 2_000)]
+    colliding = [pair for pair in pairs if is_colliding(1, pair)]
+    assert 2 <= len(colliding) <= 30
+    assert sum(is_colliding(2, pair) for pair in colliding) <= 2
     assert all(xor_digests(1, pair) != xor_digests(1, first) for pair in colliding)

@@ -86,10 +86,6 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
     assert extended.equals(reference)
     assert incremental.equals(reference)
     assert not SketchBank.build(rows, 8).equals(reference)
-    assert SketchBank.from_bytes(reference.to_bytes(), 7).equals(reference)
-    assert reference.nbytes == len(reference.to_bytes())
-    with pytest.raises(ValueError, match="bank"):
-        SketchBank.from_bytes(reference.to_bytes()[1:], 7)
 
 
 @pytest.mark.parametrize("bits", range(9))

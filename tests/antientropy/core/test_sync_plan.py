@@ -72,7 +72,7 @@ def test_plan_makes_all_replicas_equal_with_the_fewest_copies(replicas: list[Rep
         (token, replica) for token, winner in winners.items() for replica in replicas if replica.get(token) != winner
     ]
     assert plan.copies == len(missing_copies) == sum(len(transfer.tokens) for transfer in plan.transfers)
-    assert len(plan) == len({token for token, _ in missing_copies})
+    assert len(plan.tokens) + len(plan.colliding_tokens) == len({token for token, _ in missing_copies})
     conflicts = {
         token
         for token, winner in winners.items()
@@ -157,7 +157,7 @@ def test_colliding_tokens_are_set_aside_for_every_pair() -> None:
     empty = RowDigests.empty()
     plan = plan_repair([difference(empty, shared), difference(empty, single)])
     assert plan.copies == 0
-    assert len(plan) == 1
+    assert len(plan.tokens) + len(plan.colliding_tokens) == 1
     assert plan.colliding_tokens.tolist() == [7]
     assert [tokens.tolist() for tokens in plan.colliding] == [[], [7], [7]]
     assert not plan.is_idle

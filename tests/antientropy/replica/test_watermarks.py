@@ -15,7 +15,6 @@ from antientropy.errors import StaleReplicaError, StoreCorruptError
 from antientropy.replica.watermarks import (
     WatermarkStore,
     compute_repair_version,
-    initialize_watermarks,
 )
 
 FULL = TokenRange.full()
@@ -109,10 +108,10 @@ def test_bucket_that_was_given_up_starts_anew_once_it_is_empty(
 
 
 def test_creation_version_follows_the_configuration(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
-    initialize_watermarks(watermarks, RepairConfig(), 1000)
+    watermarks.initialize(compute_repair_version(RepairConfig(), 1000))
     assert (read_bucket(store), compute_repair_version(RepairConfig(), 1000)) == ((0, 0, 0), 0)
     config = RepairConfig(version_at=int, propagation_delay_seconds=420)
-    initialize_watermarks(WatermarkStore(store), config, 1000)
+    WatermarkStore(store).initialize(compute_repair_version(config, 1000))
     assert read_bucket(store) == (574, 574, 0), "the step is a sixtieth of the delay"
 
 

@@ -17,7 +17,6 @@ import lmdb
 import numpy as np
 import pytest
 from full_disk import limit_file_size
-from numpy.typing import NDArray
 
 from antientropy import LmdbRowStore, MemoryRowStore, Row, RowReader, StoreError, StoreFullError, TokenRange
 from antientropy.core import hashing
@@ -69,13 +68,6 @@ def assert_consistent(store: Store) -> None:
     assert store.row_count == len(rows)
     assert store.tombstone_count == sum(row.deleted for row in rows)
     assert rows == sorted(rows, key=lambda row: (row.token, row.key))
-
-
-def make_purge_watermarks(version: int, **buckets: int) -> NDArray[np.uint64]:
-    watermarks = np.full(256, version, np.uint64)
-    for bucket, other in buckets.items():
-        watermarks[int(bucket[1:])] = other
-    return watermarks
 
 
 # --- LMDB ---

@@ -149,18 +149,17 @@ async def test_node_rejects_other_coordinators_while_it_holds_lease(peers: PeerN
 async def test_unresponsive_coordinator_loses_lease_and_snapshot(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote)
-    await client.compare(EMPTY_ROOT)
-    assert remote.service.snapshot_count == 1
 
     async def expire_sessions() -> None:
         while remote.service.session_count:
             await remote.service.close_expired_sessions()
             await asyncio.sleep(0.002)
 
-    await asyncio.wait_for(expire_sessions(), 10)
-    assert remote.service.snapshot_count == 0
     for call in (client.heartbeat(), fetch_rows(client, [make_row(1).token]), client.push(lambda: iter([make_row(2)]))):
-        client.join_session()
+        await client.compare(EMPTY_ROOT)
+        assert remote.service.snapshot_count == 1
+        await asyncio.wait_for(expire_sessions(), 10)
+        assert remote.service.snapshot_count == 0
         with pytest.raises(SessionLostError):
             await call
         assert not client.is_session_open
@@ -384,7 +383,7 @@ async def test_source_streams_directly_to_third_replica(peers: PeerNetwork) -> N
     tokens = np.array(sorted(make_row(number).token for number in range(300)), np.uint64)
     result = await source_client.send_rows(target.endpoint, tokens)
     row_bytes = sum(len(row.key) + len(row.value) for row in source.rows())
-    assert (result.rows_sent, result.rows_applied, result.row_bytes) == (300, 300, row_bytes)
+    assert (result.rows_sent, result.rows_applied) == (300, 300)
     assert peers.statistics.move_bytes == row_bytes
     assert target.rows() == source.rows()
     assert (await target_client.compare(source.root())).equal

@@ -81,7 +81,7 @@ def test_invalid_limit_is_rejected_and_old_limit_is_kept(limit: float) -> None:
     throttle = Throttle(1000.0)
     with pytest.raises(RepairRequestError):
         throttle.set_limit(limit)
-    assert throttle.status().bytes_per_second == 1000
+    assert throttle.bytes_per_second == 1000
 
 
 def test_config_rejects_zero_limit() -> None:

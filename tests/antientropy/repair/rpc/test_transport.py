@@ -114,7 +114,6 @@ async def harness(request: pytest.FixtureRequest) -> AsyncIterator[Harness]:
     grpc_transport = GrpcPeerTransport(load_user_tls())
     try:
         connection = grpc_transport.connect(endpoint)
-        assert connection.endpoint == endpoint
         async with open_member_channel(endpoint) as channel:
             yield Harness(echo, connection, grpc_transport, None, malformed_reports, channel)
     finally:
