@@ -16,6 +16,7 @@ import pytest
 from antientropy.core.merkle import HashTree
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import SketchBank
+from antientropy.core.tokens import TokenRange
 from benchmarks import micro
 
 ROWS: Final = 1_000_000
@@ -61,7 +62,7 @@ def test_update_both(benchmark: Any, rows: RowDigests) -> None:
 
 def test_copy_both(benchmark: Any, rows: RowDigests) -> None:
     tree, sketches = HashTree.build(rows), SketchBank.build(rows, 1)
-    benchmark(lambda: (tree.copy(), sketches.copy()))
+    benchmark(lambda: (tree.copy(), sketches.copy_range(TokenRange.full())))
 
 
 if __name__ == "__main__":

@@ -70,8 +70,7 @@ class Index:
         """
         if not token_range.is_full:
             self.tree.trim(token_range, _filter_rows(edge_rows, self.tree.edges(token_range)))
-            if edges := self.bank.edges(token_range):
-                self.bank = self.bank.restrict_to(token_range, _filter_rows(edge_rows, edges))
+            self.bank.trim(token_range, _filter_rows(edge_rows, self.bank.edges(token_range)))
 
     def equals(self, other: Index) -> bool:
         """Return True if `other` has the same epoch, tree nodes and symbols."""

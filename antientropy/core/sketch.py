@@ -30,7 +30,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.rows import RowDigests
-from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS, TokenRange, bucket_of
+from antientropy.core.tokens import (
+    BUCKET_BITS,
+    BUCKET_LEVEL,
+    BUCKETS,
+    TokenRange,
+    bucket_of,
+    find_edges,
+    node_span,
+)
 
 U64 = NDArray[np.uint64]
 Indices = NDArray[np.int64]
@@ -304,21 +312,10 @@ def compute_symbols(
 # --- precomputed symbols ---
 
 
-def _add_to_buckets(
-    symbols: Symbols, tokens: U64, versions: U64, *, first_bucket: int, epoch: int, signs: Indices | None = None
-) -> None:
-    """Add rows to the precomputed symbols of consecutive buckets, which must contain all of the rows."""
-    firsts = np.zeros(len(symbols) // PRECOMPUTED_SYMBOLS, np.int64)
-    compute_symbols(
-        tokens,
-        versions,
-        groups=bucket_of(tokens) - first_bucket,
-        firsts=firsts,
-        lasts=firsts + PRECOMPUTED_SYMBOLS,
-        epoch=epoch,
-        signs=signs,
-        into=symbols,
-    )
+def _slice_buckets(token_range: TokenRange) -> slice:
+    """Return the positions in a bank of the symbols of the buckets that a range overlaps."""
+    first, last = node_span(token_range, BUCKET_LEVEL)
+    return slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS)
 
 
 class SketchBank:
@@ -344,26 +341,23 @@ class SketchBank:
         """Add rows with sign +1 and remove rows with sign -1. If `signs` is None, add all rows. Shapes are (n,)."""
         if not len(tokens):
             return
-        wide_signs = None if signs is None else signs.astype(np.int64)
-        _add_to_buckets(self._symbols, tokens, versions, first_bucket=0, epoch=self.epoch, signs=wide_signs)
-
-    def copy(self) -> SketchBank:
-        """Return an independent copy, for use in a snapshot."""
-        return SketchBank(self.epoch, self.copy_buckets(0, BUCKETS - 1))
+        compute_symbols(
+            tokens,
+            versions,
+            groups=bucket_of(tokens),
+            firsts=np.zeros(BUCKETS, np.int64),
+            lasts=np.full(BUCKETS, PRECOMPUTED_SYMBOLS),
+            epoch=self.epoch,
+            signs=None if signs is None else signs.astype(np.int64),
+            into=self._symbols,
+        )
 
     def copy_range(self, token_range: TokenRange) -> SketchBank:
         """Return a copy in which the buckets that `token_range` does not overlap are empty."""
-        shift = TOKEN_BITS - BUCKET_BITS
-        first, last = token_range.first >> shift, token_range.last >> shift
-        cells = slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS)
+        cells = _slice_buckets(token_range)
         symbols = Symbols.zero(BUCKETS * PRECOMPUTED_SYMBOLS)
         symbols.put(cells, self._symbols.take(cells))
         return SketchBank(self.epoch, symbols)
-
-    def copy_buckets(self, first: int, last: int) -> Symbols:
-        """Return a copy of the symbols of buckets `first` to `last`, inclusive."""
-        symbols = self._symbols.take(slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS))
-        return Symbols(symbols.tokens.copy(), symbols.versions.copy(), symbols.checksums.copy())
 
     def symbols(self, bits: int, nodes: Indices, firsts: Indices, lasts: Indices) -> Symbols:
         """Return symbols ``firsts[g]`` to ``lasts[g] - 1`` of each node g, concatenated.
@@ -394,31 +388,16 @@ class SketchBank:
     @staticmethod
     def edges(token_range: TokenRange) -> list[TokenRange]:
         """Return the parts of a range that only partially cover a bucket. There are at most two."""
-        shift = TOKEN_BITS - BUCKET_BITS
-        edges = []
-        for bucket in sorted({token_range.first >> shift, token_range.last >> shift}):
-            bucket_range = TokenRange(bucket << shift, ((bucket + 1) << shift) - 1)
-            part = bucket_range.intersection(token_range)
-            if part is not None and part != bucket_range:
-                edges.append(part)
-        return edges
+        return find_edges(token_range, BUCKET_LEVEL)
 
-    def restrict_to(self, token_range: TokenRange, edge_rows: RowDigests) -> SketchBank:
-        """Return a bank that contains only the rows in `token_range`, or this bank if the range covers all tokens.
+    def trim(self, token_range: TokenRange, edge_rows: RowDigests) -> None:
+        """Remove the rows outside `token_range` from the result of :meth:`copy_range`, in place.
 
         `edge_rows` must be all rows in the :meth:`edges` of the range.
         """
-        if token_range.is_full:
-            return self
-        bank = SketchBank.build(edge_rows, self.epoch)
-        shift = TOKEN_BITS - BUCKET_BITS
-        partial_buckets = {part.first >> shift for part in self.edges(token_range)}
-        first, last = token_range.first >> shift, token_range.last >> shift
-        first, last = first + (first in partial_buckets), last - (last in partial_buckets)
-        if first <= last:
-            cells = slice(first * PRECOMPUTED_SYMBOLS, (last + 1) * PRECOMPUTED_SYMBOLS)
-            bank._symbols.put(cells, self._symbols.take(cells))  # noqa: SLF001 - an instance of the same class
-        return bank
+        for edge in self.edges(token_range):
+            self._symbols.put(_slice_buckets(edge), Symbols.zero(PRECOMPUTED_SYMBOLS))
+        self.apply_changes(edge_rows.tokens, edge_rows.versions, None)
 
     def equals(self, other: SketchBank) -> bool:
         """Return True if `other` has the same epoch and the same symbols."""

@@ -46,7 +46,8 @@ class Replica:
         self.tree = tree.copy_range(self.token_range)
         self.tree.trim(self.token_range, self.read(tree.edges(self.token_range)))
         bank = SketchBank.build(self.all_rows, self.epoch)
-        self.sketch = bank.restrict_to(self.token_range, self.read(bank.edges(self.token_range)))
+        self.sketch = bank.copy_range(self.token_range)
+        self.sketch.trim(self.token_range, self.read(bank.edges(self.token_range)))
 
     def read(self, ranges: Sequence[TokenRange]) -> RowDigests:
         return RowDigests.concatenate([*self.digests(ranges)])

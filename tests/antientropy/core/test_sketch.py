@@ -29,14 +29,6 @@ def make_rows(count: int, seed: int = 1, *, first: int = 0, last: int = 2**64 - 
     return RowDigests(tokens, rng.integers(0, 2**60, count, dtype=np.uint64), np.zeros((count, 2), np.uint64))
 
 
-def are_equal(one: Symbols, other: Symbols) -> bool:
-    return bool(
-        (one.tokens == other.tokens).all()
-        and (one.versions == other.versions).all()
-        and (one.checksums == other.checksums).all()
-    )
-
-
 def indices(*numbers: int) -> Indices:
     return np.array(numbers, np.int64)
 
@@ -79,7 +71,7 @@ def test_bank_is_independent_of_how_it_was_built() -> None:
         incremental.apply_changes(rows.tokens[batch], rows.versions[batch], np.ones(len(batch), np.int8))
     assert incremental.equals(reference)
     extra = make_rows(500, seed=9)
-    extended = incremental.copy()
+    extended = incremental.copy_range(TokenRange.full())
     extended.apply_changes(extra.tokens, extra.versions, np.ones(500, np.int8))
     assert not extended.equals(reference)
     extended.apply_changes(extra.tokens, extra.versions, np.full(500, -1, np.int8))
@@ -106,7 +98,7 @@ def test_precomputed_symbols_of_a_node_match_its_rows(bits: int) -> None:
         epoch=1,
     )
     precomputed = bank.symbols(bits, nodes, firsts, lasts)
-    assert are_equal(precomputed, direct)
+    assert precomputed.equals(direct)
     data = precomputed.encode(bits)
     assert len(data) == len(precomputed) * symbol_bytes(bits)
     assert Symbols.decode(data, len(precomputed), bits).encode(bits) == data
@@ -138,10 +130,10 @@ def test_restricted_bank_equals_bank_built_from_rows_in_range(one: int, other: i
         return rows.take((rows.tokens >= np.uint64(part.first)) & (rows.tokens <= np.uint64(part.last)))
 
     bank = SketchBank.build(rows, 1)
-    before = bank.copy()
-    restricted = bank.restrict_to(token_range, RowDigests.concatenate([select_rows(part) for part in edges]))
+    restricted = bank.copy_range(token_range)
+    restricted.trim(token_range, RowDigests.concatenate([select_rows(part) for part in edges]))
     assert restricted.equals(SketchBank.build(select_rows(token_range), 1))
-    assert bank.equals(before)
+    assert bank.equals(SketchBank.build(rows, 1))
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60), st.integers(0, 60), st.integers(0, 8))
