@@ -19,7 +19,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from antientropy.core.hashing import token_of
-from antientropy.core.tokens import BUCKET_BITS, BUCKET_LEVEL, BUCKETS, TOKEN_BITS, node_range
+from antientropy.core.tokens import BUCKET_LEVEL, BUCKET_SHIFT, BUCKETS, node_range
 
 PARTITIONS: Final = BUCKETS
 #: The token range of each partition.
@@ -48,7 +48,7 @@ def partition_of(key: bytes) -> int:
     Returns:
         A number from 0 to 255, which is the top 8 bits of the key's token.
     """
-    return token_of(key) >> (TOKEN_BITS - BUCKET_BITS)
+    return token_of(key) >> BUCKET_SHIFT
 
 
 # The members change rarely, but each change of a partition's state makes a new roster that asks for the owners again.

@@ -38,7 +38,7 @@ class RowStates:
     def at(cls, rows: RowDigests, tokens: NDArray[np.uint64]) -> RowStates:
         """Return the state of `rows` at each of the ascending `tokens`. No token may have more than one row."""
         if not len(rows):
-            return cls(np.zeros(len(tokens), np.bool_), np.zeros(len(tokens), np.uint64), _zero_digests(len(tokens)))
+            return _empty_states(len(tokens))
         where = np.minimum(np.searchsorted(rows.tokens, tokens), len(rows) - 1)
         present = rows.tokens[where] == tokens
         versions = np.where(present, rows.versions[where], np.uint64(0))
@@ -48,6 +48,7 @@ class RowStates:
     def matches(self, other: RowStates) -> NDArray[np.bool_]:
         """Return a mask of the tokens where both replicas have the same row, or neither has one."""
         is_equal: NDArray[np.bool_] = (self.digests == other.digests).all(axis=1)
+        is_equal |= ~(_has_digest(self) & _has_digest(other))  # An unknown digest matches any digest.
         is_equal &= (self.present == other.present) & (self.versions == other.versions)
         return is_equal
 
@@ -56,6 +57,7 @@ class RowStates:
         high, low = self.digests[:, 0], self.digests[:, 1]
         other_high, other_low = other.digests[:, 0], other.digests[:, 1]
         digest_greater = (high > other_high) | ((high == other_high) & (low > other_low))
+        digest_greater &= _has_digest(other)  # Equal versions tie if a digest is unknown.
         is_greater = (self.versions > other.versions) | ((self.versions == other.versions) & digest_greater)
         wins: NDArray[np.bool_] = self.present & (~other.present | is_greater)
         return wins
@@ -117,8 +119,8 @@ class Difference:
         common_tokens, earlier_indices, later_indices = np.intersect1d(
             self.tokens, later.tokens, assume_unique=True, return_indices=True
         )
-        is_unchanged = _matches(self.local.take(earlier_indices), later.local.take(later_indices))
-        is_unchanged &= _matches(self.remote.take(earlier_indices), later.remote.take(later_indices))
+        is_unchanged = self.local.take(earlier_indices).matches(later.local.take(later_indices))
+        is_unchanged &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
         return common_tokens[is_unchanged]
 
     @classmethod
@@ -157,10 +159,6 @@ def _rows_at(rows: RowDigests, token: int) -> list[tuple[int, int, int]]:
     first, last = (int(np.searchsorted(rows.tokens, np.uint64(token), side)) for side in ("left", "right"))
     span = slice(first, last)
     return sorted(zip(rows.versions[span].tolist(), *rows.digests[span].T.tolist(), strict=True))
-
-
-def _zero_digests(count: int) -> NDArray[np.uint64]:
-    return np.zeros((count, 2), np.uint64)
 
 
 def _concatenate_states(parts: Sequence[RowStates]) -> RowStates:
@@ -254,7 +252,7 @@ class RepairPlan:
         is_delivered = np.logical_and.reduce((~self.lacks | (self.sources >= 0))[targets][:, own])
         winners = self.winners.take(own)
         for states in later.replica_rows[targets]:
-            is_delivered &= ~_wins(winners, states.take(other))
+            is_delivered &= ~winners.wins_over(states.take(other))
         delivered_tokens: NDArray[np.uint64] = tokens[is_delivered]
         return delivered_tokens
 
@@ -267,12 +265,9 @@ class RepairPlan:
         if len(self.colliding_tokens):
             return False
         older_states = [states.below(as_of) for states in self.replica_rows]
-        required_rows = _empty_states(len(self.tokens))
-        for states in older_states:
-            wins = _wins(states, required_rows)
-            required_rows = required_rows.put(wins, states.take(wins))
+        required_rows = _select_winners(older_states)
         return all(
-            bool((~required_rows.present | (states.present & ~older.present) | _matches(older, required_rows)).all())
+            bool((~required_rows.present | (states.present & ~older.present) | older.matches(required_rows)).all())
             for states, older in zip(self.replica_rows, older_states, strict=True)
         )
 
@@ -324,11 +319,8 @@ def plan_repair(
     replicas = [local] + [
         local.put(where, diff.remote) for diff, where in zip(non_colliding_diffs, positions, strict=True)
     ]
-    winners = local
-    for states in replicas:
-        wins = _wins(states, winners)
-        winners = winners.put(wins, states.take(wins))
-    lacks = np.array([~_matches(states, winners) for states in replicas]).reshape(len(replicas), len(tokens))
+    winners = _select_winners(replicas)
+    lacks = np.array([~states.matches(winners) for states in replicas]).reshape(len(replicas), len(tokens))
     conflicts = np.zeros(len(tokens), np.bool_)
     for states, lacks_winner in zip(replicas, lacks, strict=True):
         conflicts |= lacks_winner & states.present & (states.versions == winners.versions)
@@ -361,6 +353,15 @@ def plan_repair(
         (np.empty(0, np.uint64), *(diff.astype(np.uint64) for diff in colliding_by_peer)),
         conflicts,
     )
+
+
+def _select_winners(replicas: Sequence[RowStates]) -> RowStates:
+    """Return the winning row at each token."""
+    winners = replicas[0]
+    for states in replicas[1:]:
+        wins = states.wins_over(winners)
+        winners = winners.put(wins, states.take(wins))
+    return winners
 
 
 def _mask_tokens(
@@ -397,24 +398,6 @@ def _choose_sources(
 def _has_digest(states: RowStates) -> NDArray[np.bool_]:
     has_digest: NDArray[np.bool_] = (states.digests[:, 0] | states.digests[:, 1]) != 0
     return has_digest
-
-
-def _matches(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
-    """Compare like :meth:`RowStates.matches`, except that an unknown digest matches any digest."""
-    is_digest_unknown = ~(_has_digest(left) & _has_digest(right))
-    same_row = (left.present == right.present) & (left.versions == right.versions)
-    is_equal: NDArray[np.bool_] = np.where(
-        is_digest_unknown, same_row, same_row & (left.digests == right.digests).all(axis=1)
-    )
-    return is_equal
-
-
-def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
-    """Compare like :meth:`RowStates.wins_over`, except that equal versions tie if a digest is unknown."""
-    is_tie = (
-        left.present & right.present & (left.versions == right.versions) & ~(_has_digest(left) & _has_digest(right))
-    )
-    return np.where(is_tie, False, left.wins_over(right))
 
 
 def _merge_states(left: RowStates, right: RowStates) -> RowStates:

@@ -21,6 +21,8 @@ LEVEL_BITS: Final = 4
 BUCKET_LEVEL: Final = 2
 BUCKET_BITS: Final = LEVEL_BITS * BUCKET_LEVEL
 BUCKETS: Final = 1 << BUCKET_BITS
+#: The right shift that turns a token into the number of its bucket.
+BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
 @dataclass(frozen=True, slots=True, order=True)

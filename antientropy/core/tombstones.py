@@ -87,10 +87,9 @@ from numpy.typing import NDArray
 
 from antientropy.core.rows import Row, RowDigests
 from antientropy.core.tokens import (
-    BUCKET_BITS,
     BUCKET_LEVEL,
+    BUCKET_SHIFT,
     BUCKETS,
-    TOKEN_BITS,
     TokenRange,
     bucket_of,
     find_edges,
@@ -117,7 +116,6 @@ JOINED_REPAIRS_MAX: Final = 512
 #: tombstone only that much longer.
 _STEPS_PER_DELAY: Final = 60
 _STEP_SECONDS_MIN: Final = 1.0
-_BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
 # --- arrays of versions ---
@@ -145,7 +143,7 @@ def whole_buckets(token_range: TokenRange) -> Buckets:
     """Return a mask of the buckets that lie entirely within the range."""
     is_whole = overlapping_buckets(token_range)
     for edge in find_edges(token_range, BUCKET_LEVEL):
-        is_whole[edge.first >> _BUCKET_SHIFT] = False
+        is_whole[edge.first >> BUCKET_SHIFT] = False
     return is_whole
 
 
@@ -204,16 +202,6 @@ def find_rows_below(
     return is_older
 
 
-def get_watermark(token: int, watermarks: Sequence[int]) -> int:
-    """Return the watermark of the bucket that contains `token`, given one watermark per bucket."""
-    return watermarks[token >> _BUCKET_SHIFT]
-
-
-def is_below(token: int, version: int, watermarks: Sequence[int]) -> bool:
-    """Return True if `version` is below the watermark of the bucket that contains `token`."""
-    return version < get_watermark(token, watermarks)
-
-
 def find_expired(rows: RowDigests, purge_watermarks: Versions) -> NDArray[np.bool_]:
     """Return a mask of the tombstones that are older than their bucket's purge watermark. Sessions exclude them."""
     return rows.tombstones & find_rows_below(rows.tokens, rows.versions, purge_watermarks)
@@ -221,7 +209,7 @@ def find_expired(rows: RowDigests, purge_watermarks: Versions) -> NDArray[np.boo
 
 def is_row_expired(row: Row, purge_watermarks: Sequence[int]) -> bool:
     """Return True if `row` is a tombstone that is older than its bucket's purge watermark."""
-    return row.deleted and is_below(row.token, row.version, purge_watermarks)
+    return row.deleted and row.version < purge_watermarks[row.token >> BUCKET_SHIFT]
 
 
 # --- rules for a replica ---

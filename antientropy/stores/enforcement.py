@@ -8,14 +8,12 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core.tokens import BUCKET_BITS, BUCKETS, TOKEN_BITS
+from antientropy.core.tokens import BUCKET_SHIFT, BUCKETS
 from antientropy.core.tombstones import (
     PURGE_WATERMARK_KEY,
     WRITE_FENCE_KEY,
     decode_versions,
     encode_versions,
-    get_watermark,
-    is_below,
     merge_versions,
 )
 from antientropy.errors import StoreError
@@ -25,8 +23,6 @@ CLOSED_BUCKETS_KEY: Final = "closed"
 
 Its value is ``np.packbits(mask).tobytes()`` for a boolean mask of shape (256,). Without the entry, no bucket is closed.
 """
-
-_BUCKET_SHIFT: Final = TOKEN_BITS - BUCKET_BITS
 
 
 class EnforcedWatermarks:
@@ -98,7 +94,7 @@ class EnforcedWatermarks:
         Returns:
             The higher of the write fence and the purge watermark of the token's bucket.
         """
-        return get_watermark(token, self._fence_by_bucket)
+        return self._fence_by_bucket[token >> BUCKET_SHIFT]
 
     def is_fenced(self, token: int, version: int) -> bool:
         """Check whether a new write is too old to be stored.
@@ -110,7 +106,7 @@ class EnforcedWatermarks:
         Returns:
             True if `version` is below :meth:`get_write_fence`.
         """
-        return version < self._fence_by_bucket[token >> _BUCKET_SHIFT]
+        return version < self._fence_by_bucket[token >> BUCKET_SHIFT]
 
     def is_closed(self, token: int) -> bool:
         """Check whether the store rejects all non-repair writes at a token.
@@ -121,7 +117,7 @@ class EnforcedWatermarks:
         Returns:
             True if the token's bucket is closed.
         """
-        return self._closed_by_bucket[token >> _BUCKET_SHIFT]
+        return self._closed_by_bucket[token >> BUCKET_SHIFT]
 
     def is_expired(self, token: int, version: int) -> bool:
         """Check whether a tombstone may be purged.
@@ -133,7 +129,7 @@ class EnforcedWatermarks:
         Returns:
             True if `version` is below the purge watermark of the token's bucket.
         """
-        return is_below(token, version, self._purge_by_bucket)
+        return version < self._purge_by_bucket[token >> BUCKET_SHIFT]
 
 
 def _decode_closed_buckets(data: bytes | None) -> NDArray[np.bool_]:

@@ -16,9 +16,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from antientropy.core.diff.messages import FAN_OUT, HashesReply, HashesRequest, RowsReply, RowsRequest, is_at_leaves
+from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsRequest, is_at_leaves
 from antientropy.core.index import Page, SearchSnapshot, is_overflowing, list_rows
-from antientropy.core.merkle import HashTree
+from antientropy.core.merkle import FAN_OUT, HashTree
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import Indices, mix
@@ -28,15 +28,20 @@ from antientropy.errors import PeerMessageError
 from antientropy.limits import HASH_NODES_PER_REQUEST_MAX, NODES_PER_REQUEST_MAX
 
 
+def _list_children(nodes: Indices) -> Indices:
+    """Return the children of each node. Shape (n, 16)."""
+    return nodes[:, None] * FAN_OUT + np.arange(FAN_OUT)
+
+
 def child_hashes(tree: HashTree, level: int, nodes: Indices, salt: int) -> NDArray[np.uint32]:
     """Return the 4-byte hashes of the children of inner nodes. Shape (n, 16)."""
-    children = (nodes[:, None] * FAN_OUT + np.arange(FAN_OUT)).ravel().astype(np.uint32)
+    children = _list_children(nodes).ravel().astype(np.uint32)
     full_hashes = tree.node_hashes(level + 1, children) + mix(np.array([salt + 1], np.uint64))
     hashes: NDArray[np.uint32] = (mix(full_hashes) >> np.uint64(32)).astype(np.uint32).reshape(-1, FAN_OUT)
     return hashes
 
 
-def handle_hashes_request(request: HashesRequest, snapshot: SearchSnapshot) -> tuple[HashesReply, RowsReply | None]:
+def handle_hashes_request(request: HashesRequest, snapshot: SearchSnapshot) -> tuple[HashesReply, Page | None]:
     """Compare the coordinator's hashes with the local tree, and return the hashes or rows of differing nodes."""
     tree = snapshot.tree
     no_hashes = np.empty((0, FAN_OUT), np.uint32)
@@ -44,12 +49,12 @@ def handle_hashes_request(request: HashesRequest, snapshot: SearchSnapshot) -> t
         return HashesReply(tree.depth, np.empty(0, np.uint16), no_hashes), None
     is_different = child_hashes(tree, request.level, request.nodes, request.salt) != request.hashes
     masks = (is_different * (1 << np.arange(FAN_OUT))).sum(axis=1).astype(np.uint16)
-    differing_children = (request.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[is_different]
+    differing_children = _list_children(request.nodes)[is_different]
     if not is_at_leaves(request, tree.depth):
         grandchild_hashes = child_hashes(tree, request.level + 1, differing_children, request.salt)
         return HashesReply(tree.depth, masks, grandchild_hashes), None
     page = list_rows(snapshot, LEVEL_BITS * (request.level + 1), differing_children, 0)
-    return HashesReply(tree.depth, masks, no_hashes), RowsReply(page.rows, page.last)
+    return HashesReply(tree.depth, masks, no_hashes), page
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -109,7 +114,7 @@ class TreeSearch:
 
     def handle_empty_peer(self) -> None:
         """Record every local row as a difference. Call this when the peer has no rows in the range."""
-        self._compare(_Listing(0, np.zeros(1, np.int64), 0, False, False), RowsReply(RowDigests.empty(), TOKEN_MAX))
+        self._compare(_Listing(0, np.zeros(1, np.int64), 0, False, False), Page(RowDigests.empty(), TOKEN_MAX))
 
     def list_nodes(self, bits: int, nodes: Indices) -> None:
         """Queue a row listing for nodes whose hashes have not been compared."""
@@ -138,7 +143,7 @@ class TreeSearch:
         self._pending_descent = descent, request
         return request
 
-    def feed_hashes(self, reply: HashesReply, leaves: RowsReply | None) -> None:
+    def feed_hashes(self, reply: HashesReply, leaves: Page | None) -> None:
         """Process the reply to the pending hashes request.
 
         Raises:
@@ -159,7 +164,7 @@ class TreeSearch:
                 f"wrong number of nodes in the hashes reply: expected {len(descent.nodes)}, got {len(reply.masks)}"
             )
         is_different = (reply.masks[:, None] >> np.arange(FAN_OUT, dtype=np.uint16)) & np.uint16(1) != 0
-        children = (descent.nodes[:, None] * FAN_OUT + np.arange(FAN_OUT))[is_different]
+        children = _list_children(descent.nodes)[is_different]
         if is_at_leaves(request, reply.leaf_level):
             self._queue_listing(
                 _Listing(LEVEL_BITS * (descent.level + 1), children, 0, descent.with_digests, is_known_to_differ=True),
@@ -171,7 +176,7 @@ class TreeSearch:
                 f"wrong number of hashes in the hashes reply: expected {len(children)} sets, got {len(reply.hashes)}"
             )
         local_hashes = child_hashes(self._snapshot.tree, descent.level + 1, children, self._salt)
-        differing_grandchildren = (children[:, None] * FAN_OUT + np.arange(FAN_OUT))[local_hashes != reply.hashes]
+        differing_grandchildren = _list_children(children)[local_hashes != reply.hashes]
         level = descent.level + 2
         if level >= min(self._snapshot.tree.depth, reply.leaf_level):
             self._queue_listing(
@@ -196,7 +201,7 @@ class TreeSearch:
         self._pending_listing = listing
         return RowsRequest(listing.bits, listing.nodes, listing.token, listing.with_digests)
 
-    def feed_rows(self, reply: RowsReply) -> None:
+    def feed_rows(self, reply: Page) -> None:
         """Process the reply to the pending rows request.
 
         Raises:
@@ -208,7 +213,7 @@ class TreeSearch:
         listing, self._pending_listing = self._pending_listing, None
         self._compare(listing, reply)
 
-    def _queue_listing(self, listing: _Listing, reply: RowsReply | None = None) -> None:
+    def _queue_listing(self, listing: _Listing, reply: Page | None = None) -> None:
         """Queue a listing in batches of nodes, or compare it immediately if `reply` is given."""
         if reply is not None:
             self._compare(listing, reply)
@@ -220,7 +225,7 @@ class TreeSearch:
             part = nodes[start : start + NODES_PER_REQUEST_MAX]
             self._listings.append(replace(listing, nodes=part))
 
-    def _compare(self, listing: _Listing, reply: RowsReply) -> None:
+    def _compare(self, listing: _Listing, reply: Page) -> None:
         """Compare the peer's rows with the local rows, and queue another listing for any tokens not yet covered."""
         if not len(listing.nodes):
             return
@@ -297,7 +302,7 @@ def first_uncovered_node(bits: int, last: int) -> int:
     return (last + 1) >> (TOKEN_BITS - bits)
 
 
-def _validate_listing(listing: _Listing, reply: RowsReply, within: TokenRange) -> None:
+def _validate_listing(listing: _Listing, reply: Page, within: TokenRange) -> None:
     """Raise ``PeerMessageError`` unless the reply contains only requested rows, in token order."""
     rows = reply.rows
     if reply.last < listing.token:

@@ -26,7 +26,7 @@ import numpy as np
 
 from antientropy.core.diff.by_sketch import Items, Nodes, SketchSearch
 from antientropy.core.diff.by_tree import TreeSearch, handle_hashes_request
-from antientropy.core.diff.messages import LocateReply, LocateRequest, RowsReply
+from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.index import SearchSnapshot, list_rows, node_symbols
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
@@ -61,8 +61,7 @@ def handle_request(request: LocateRequest, snapshot: SearchSnapshot) -> LocateRe
     if (hashes_request := request.hashes) is not None:
         hashes, leaves = handle_hashes_request(hashes_request, snapshot)
     if (rows_request := request.rows) is not None:
-        page = list_rows(snapshot, rows_request.bits, rows_request.nodes, rows_request.token)
-        rows = RowsReply(page.rows, page.last)
+        rows = list_rows(snapshot, rows_request.bits, rows_request.nodes, rows_request.token)
     return LocateReply(symbols, hashes, leaves, rows)
 
 
@@ -226,8 +225,7 @@ class Locator:
         local_rows = self._read_local_rows(nodes, np.unique(items.tokens))
         local_hashes, _ = hashes(local_rows.tokens, local_rows.versions, 0)
         item_hashes, _ = hashes(items.tokens, items.versions, 0)
-        token_range = self._snapshot.token_range
-        is_outside = (items.tokens < np.uint64(token_range.first)) | (items.tokens > np.uint64(token_range.last))
+        is_outside = ~self._snapshot.token_range.contains_each(items.tokens)
         is_invalid = (np.isin(item_hashes, local_hashes) != (items.signs > 0)) | is_outside
         if bool(is_invalid.any()):
             invalid_nodes = np.unique(nodes_for_tokens(items.tokens[is_invalid], nodes.bits))

@@ -15,6 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core import hashing
+from antientropy.core.index import Page
+from antientropy.core.merkle import FAN_OUT
 from antientropy.core.rows import RowDigests
 from antientropy.core.sketch import U64, Indices, Symbols, encode_column, symbol_bytes
 from antientropy.core.tokens import BUCKET_BITS, LEVEL_BITS, TOKEN_MAX
@@ -28,7 +30,6 @@ from antientropy.limits import (
     TREE_DEPTH_MAX,
 )
 
-FAN_OUT: Final = 16
 _PREFIX_BITS_MAX: Final = LEVEL_BITS * TREE_DEPTH_MAX
 _SYMBOLS_FLAG, _HASHES_FLAG, _ROWS_FLAG = 1, 2, 4
 
@@ -294,21 +295,16 @@ class HashesReply:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class RowsReply:
-    """A row listing in token order, complete up to token ``last``. Digests are zero unless they were requested."""
-
-    rows: RowDigests
-    last: int
-
-
-@dataclass(frozen=True, slots=True, eq=False)
 class LocateReply:
-    """The reply to a :class:`LocateRequest`. If the descent reached differing leaves, ``leaves`` lists their rows."""
+    """The reply to a :class:`LocateRequest`. If the descent reached differing leaves, ``leaves`` lists their rows.
+
+    Once decoded, the digests of listed rows are zero unless they were requested.
+    """
 
     symbols: Symbols | None = None
     hashes: HashesReply | None = None
-    leaves: RowsReply | None = None
-    rows: RowsReply | None = None
+    leaves: Page | None = None
+    rows: Page | None = None
 
     def encode(self, request: LocateRequest) -> bytes:
         """Return the binary encoding of this reply, omitting anything that can be derived from `request`."""
@@ -365,7 +361,7 @@ def _read_hashes(reader: _Reader, request: HashesRequest) -> HashesReply:
     return HashesReply(leaf_level, masks, hashes)
 
 
-def _encode_rows(reply: RowsReply, *, with_digests: bool) -> bytes:
+def _encode_rows(reply: Page, *, with_digests: bool) -> bytes:
     rows = reply.rows
     # The last token is usually TOKEN_MAX, so its distance from that takes a single byte.
     return b"".join(
@@ -379,7 +375,7 @@ def _encode_rows(reply: RowsReply, *, with_digests: bool) -> bytes:
     )
 
 
-def _read_rows(reader: _Reader, *, with_digests: bool) -> RowsReply:
+def _read_rows(reader: _Reader, *, with_digests: bool) -> Page:
     count = reader.read_varint(ROWS_LISTED_PER_REPLY_MAX + 1)
     last = TOKEN_MAX - reader.read_varint(TOKEN_MAX)
     tokens = reader.read_ascending(count, last)
@@ -387,4 +383,4 @@ def _read_rows(reader: _Reader, *, with_digests: bool) -> RowsReply:
     digests = np.zeros((count, 2), np.uint64)
     if with_digests:
         digests = hashing.digest_columns(reader.read_bytes(count * hashing.DIGEST_BYTES))
-    return RowsReply(RowDigests(tokens, versions, digests), last)
+    return Page(RowDigests(tokens, versions, digests), last)

@@ -21,7 +21,7 @@ from antientropy.repair.coordinator.streaming import run_concurrently
 from antientropy.repair.membership import SelectedRange
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.client import PeerClient
+from antientropy.repair.rpc.client import PeerClient, translate_errors
 from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 
@@ -107,11 +107,10 @@ class BatchClient:
             if self._as_of and any(result.includes_all_replicas for result in shared):
                 request.repair, request.repaired_version = self._repair, codec.encode_version(self._as_of)
             try:
-                self._record_response(client.endpoint, shared, await client.validate(request))
+                with translate_errors(client.endpoint):
+                    self._record_response(client.endpoint, shared, await client.validate(request))
             except PeerError as error:
                 failures[client.endpoint] = error.detail
-            except PeerMessageError as error:
-                failures[client.endpoint] = f"violated the protocol: {error}"
 
         clients = self._connect(context.participants - {context.local_endpoint, *excluded_peers})
         await run_concurrently(map(validate_with, clients))

@@ -38,15 +38,15 @@ from antientropy.core.rows import RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError, StaleReplicaError
+from antientropy.errors import PeerError, RangeLeasedError, SessionLostError, StaleReplicaError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.index_build import rebuild_index
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_concurrently
+from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_concurrently, try_step
 from antientropy.repair.models import RepairState
 from antientropy.repair.participant.sessions import new_session_id
-from antientropy.repair.rpc.client import PeerClient
+from antientropy.repair.rpc.client import PeerClient, translate_errors
 from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKind
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
@@ -279,10 +279,8 @@ class RepairSession:
         )
         _check_not_leased(client.endpoint, result)
         if result.watermarks is not None:
-            try:
+            with translate_errors(client.endpoint):
                 check_not_in_future(int(result.watermarks.purge_watermarks.max()), context.config, context.clock())
-            except PeerMessageError as error:
-                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
             self._peer_watermarks[client.endpoint] = result.watermarks
         return result
 
@@ -374,10 +372,8 @@ class RepairSession:
             raise RuntimeError("the roots must be compared before the search for differences")
 
         async def locate(client: PeerClient) -> None:
-            try:
+            with translate_errors(client.endpoint):
                 result = await self._diff_with_peer(client, snapshot, with_digests=with_digests)
-            except PeerMessageError as error:
-                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
             self._state_machine.record_diff(client.endpoint, result)
             self._progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(result.difference)} rows "
@@ -501,12 +497,7 @@ class RepairSession:
         """Run ``step`` for all ``peers`` concurrently. Peer errors are recorded in the state machine, not raised."""
 
         async def run_step(client: PeerClient) -> None:
-            try:
-                await step(client)
-            except SessionLostError as error:
-                self._state_machine.retry_peer(client.endpoint, error.detail)
-            except PeerError as error:
-                self._state_machine.mark_failed(client.endpoint, error.detail)
+            await try_step(self._state_machine, client, step(client))
 
         await run_concurrently(run_step(self._clients[endpoint]) for endpoint in peers)
 

@@ -121,7 +121,9 @@ class SyncTask:
             for index, client in enumerate(self._clients, 1)
             if index in peer_indexes and not client.is_session_open
         ]
-        await run_concurrently(self._try_step(client, self._open_session(client)) for client in clients_without_session)
+        await run_concurrently(
+            try_step(self._state_machine, client, self._open_session(client)) for client in clients_without_session
+        )
         successes = await run_concurrently(self._run_transfer(part) for part in transfers if not part.is_relay)
         successes += await run_concurrently(self._run_transfer(part) for part in transfers if part.is_relay)
         if len(plan.colliding_tokens):
@@ -131,14 +133,8 @@ class SyncTask:
     async def _run_transfer(self, transfer: Transfer) -> bool:
         source = self._clients[transfer.source - 1] if transfer.source else None
         target = self._clients[transfer.target - 1] if transfer.target else None
-        for start in range(0, len(transfer.tokens), self._rows_per_page):
-            page = transfer.tokens[start : start + self._rows_per_page]
-            if not (
-                self._is_available(source)
-                and self._is_available(target)
-                and await self._stream_page(source, target, page)
-            ):
-                return False
+        if not await self._stream_in_pages(source, target, transfer.tokens):
+            return False
         local_endpoint = self._context.local_endpoint
         self._progress.report_detail(
             f"Endpoint {source.endpoint if source else local_endpoint} sent {len(transfer.tokens)} "
@@ -153,9 +149,9 @@ class SyncTask:
     async def _stream_page(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
         """Stream the rows at ``tokens`` and return True on success. A source or target of None means this node."""
         if source is None and target is not None:
-            return await self._try_step(target, self._push(target, tokens))
+            return await try_step(self._state_machine, target, self._push(target, tokens))
         if source is not None and target is None:
-            return await self._try_step(source, self._fetch(source, tokens))
+            return await try_step(self._state_machine, source, self._fetch(source, tokens))
         if source is None or target is None:
             raise ValueError("invalid transfer: this node is both the source and the target")
         return await self._send_between_peers(source, target, tokens)
@@ -214,32 +210,32 @@ class SyncTask:
         """Sync rows whose keys share a token: fetch them from all peers and, except in pull mode, push them back."""
         all_succeeded = True
         for index, client in enumerate(self._clients, start=1):
-            all_succeeded &= await self._stream_in_pages(client, plan.colliding[index], self._fetch)
+            all_succeeded &= await self._stream_in_pages(client, None, plan.colliding[index])
         if self._context.options.mode is not RepairMode.PULL:
             for client in self._clients:
-                all_succeeded &= await self._stream_in_pages(client, plan.colliding_tokens, self._push)
+                all_succeeded &= await self._stream_in_pages(None, client, plan.colliding_tokens)
         return all_succeeded
 
-    async def _stream_in_pages(
-        self, client: PeerClient, tokens: Tokens, stream_page: Callable[[PeerClient, Tokens], Coroutine[Any, Any, None]]
-    ) -> bool:
+    async def _stream_in_pages(self, source: PeerClient | None, target: PeerClient | None, tokens: Tokens) -> bool:
         for start in range(0, len(tokens), self._rows_per_page):
-            page = tokens[start : start + self._rows_per_page]
-            if not (self._is_available(client) and await self._try_step(client, stream_page(client, page))):
+            if not (self._is_available(source) and self._is_available(target)):
+                return False
+            if not await self._stream_page(source, target, tokens[start : start + self._rows_per_page]):
                 return False
         return True
 
-    async def _try_step(self, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
-        """Await ``step`` and return True on success. Peer errors are recorded in the state machine, not raised."""
-        try:
-            await step
-        except SessionLostError as error:
-            self._state_machine.retry_peer(client.endpoint, error.detail)
-            return False
-        except PeerError as error:
-            self._state_machine.mark_failed(client.endpoint, error.detail)
-            return False
-        return True
+
+async def try_step(state_machine: SessionStateMachine, client: PeerClient, step: Coroutine[Any, Any, None]) -> bool:
+    """Await ``step`` and return True on success. Peer errors are recorded in the state machine, not raised."""
+    try:
+        await step
+    except SessionLostError as error:
+        state_machine.retry_peer(client.endpoint, error.detail)
+        return False
+    except PeerError as error:
+        state_machine.mark_failed(client.endpoint, error.detail)
+        return False
+    return True
 
 
 class _InFlightCounter:

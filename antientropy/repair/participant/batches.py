@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import grpc
-
 from antientropy.core import hashing, tombstones
 from antientropy.core.merkle import Root
 from antientropy.core.tokens import TokenRange
@@ -16,7 +14,6 @@ from antientropy.repair.membership import ReplicatedRange, find_overlapping, is_
 from antientropy.repair.participant.sessions import SessionRegistry
 from antientropy.repair.participant.validation import wait_briefly_for_index
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
 
@@ -25,7 +22,7 @@ _Response = pb.ValidateResponse
 
 async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb.ValidateResponse:
     """Join a repair for the ranges on whose replicas both sides agree, and report which of them are equal."""
-    keyspace, ranges = _resolve_keyspace(registry, request.keyspace), codec.read_ranges(request.ranges)
+    keyspace, ranges = registry.resolve_keyspace(request.keyspace), codec.read_ranges(request.ranges)
     coordinator, as_of = codec.check_endpoint(request.coordinator), codec.decode_version(request.repaired_version)
     entries = dict(zip(ranges, request.ranges, strict=True))
     remote_roots = {part: codec.decode_root(entry.root_digest, entry.row_count) for part, entry in entries.items()}
@@ -93,7 +90,7 @@ async def _compute_roots(
 ) -> dict[TokenRange, Root]:
     """Return the root of each range, or nothing if a session must first wait for an index with ``hash_scheme``."""
     replica = registry.replicas[keyspace]
-    if not (replica.is_ready or await wait_briefly_for_index(replica)):
+    if not await wait_briefly_for_index(replica):
         return {}
     epoch, roots = await registry.run_in_thread(replica.roots, ranges, purge_watermarks)
     is_comparable = hash_scheme == codec.encode_hash_scheme(hashing.HASH_VERSION, epoch)
@@ -102,7 +99,7 @@ async def _compute_roots(
 
 async def confirm(registry: SessionRegistry, request: pb.ConfirmRequest) -> pb.ConfirmResponse:
     """Durably record that ranges were repaired with all of their replicas."""
-    keyspace = _resolve_keyspace(registry, request.keyspace)
+    keyspace = registry.resolve_keyspace(request.keyspace)
     confirmations = [
         tombstones.Confirmation(
             part, codec.decode_version(entry.purge_version), codec.decode_purge_watermarks(entry.purge_watermarks, part)
@@ -111,9 +108,3 @@ async def confirm(registry: SessionRegistry, request: pb.ConfirmRequest) -> pb.C
     ]
     await registry.run_in_thread(registry.watermarks[keyspace].confirm, request.repair, confirmations)
     return pb.ConfirmResponse()
-
-
-def _resolve_keyspace(registry: SessionRegistry, keyspace: str) -> str:
-    if codec.check_keyspace(keyspace) not in registry.replicas:
-        raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
-    return keyspace

@@ -98,9 +98,7 @@ class CopySource:
             CallError: The keyspace is unknown, or one side does not hold a partition.
         """
         registry = self._registry
-        keyspace, receiver = codec.check_keyspace(request.keyspace), codec.check_endpoint(request.receiver)
-        if keyspace not in registry.replicas:
-            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+        keyspace, receiver = registry.resolve_keyspace(request.keyspace), codec.check_endpoint(request.receiver)
         receiver_counts = _decode_counts(request.row_counts, range(BUCKETS))
         if unshared := _find_unshared(registry, keyspace, receiver_counts, receiver):
             raise CallError(
@@ -290,7 +288,7 @@ def _decode_counts(counts: Mapping[int, int], expected_partitions: Collection[in
 async def _count_rows(registry: SessionRegistry, keyspace: str, partitions: Collection[int]) -> dict[int, int]:
     """Return the number of rows in each partition, after waiting for the index."""
     replica, ordered = registry.replicas[keyspace], sorted(partitions)
-    while not (replica.is_ready or await wait_briefly_for_index(replica)):
+    while not await wait_briefly_for_index(replica):
         pass  # The build ends, or fails when the replica is closed.
     _, roots = await registry.run_in_thread(replica.roots, [PARTITION_RANGES[partition] for partition in ordered])
     return {partition: root.count for partition, root in zip(ordered, roots, strict=True)}

@@ -25,6 +25,7 @@ from antientropy.config import RepairConfig
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range, node_span
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.repair.membership import Membership, find_overlapping, is_covered
+from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import ThrottleFunction
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
@@ -247,6 +248,16 @@ class SessionRegistry:
         if self.is_stopped:
             raise make_shutdown_error()
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
+
+    def resolve_keyspace(self, keyspace: str) -> str:
+        """Return the keyspace that a request names, after validating it.
+
+        Raises:
+            CallError: This node does not serve the keyspace.
+        """
+        if codec.check_keyspace(keyspace) not in self.replicas:
+            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+        return keyspace
 
     def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
         """Return whether all of ``token_range`` is replicated by this node and by ``endpoint``, if one is given."""

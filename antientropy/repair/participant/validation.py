@@ -11,7 +11,6 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
-import grpc
 import numpy as np
 from numpy.typing import NDArray
 
@@ -30,7 +29,6 @@ from antientropy.repair.participant.sessions import (
     make_session_lost_error,
 )
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.watermarks import check_not_in_future
 from antientropy.v1 import repair_pb2 as pb
@@ -59,6 +57,8 @@ async def wait_briefly_for_index(replica: Replica) -> bool:
     Raises:
         StoreError: The rows cannot be read. The next call retries the build.
     """
+    if replica.is_ready:
+        return True
     index_build = asyncio.wrap_future(replica.open_in_background())
     try:
         if not (await asyncio.wait({index_build}, timeout=_INDEX_WAIT_SECONDS))[0]:
@@ -81,7 +81,7 @@ class Validator:
         """Compare the coordinator's root with the local one, and open, renew or close the session accordingly."""
         replica = self._registry.replicas.get(request.keyspace)
         try:
-            if replica is not None and not replica.is_ready:
+            if replica is not None:
                 await self._wait_for_index(replica, request.keyspace)
             return await self._compare(request)
         except _RequestRejected as error:
@@ -169,9 +169,7 @@ class Validator:
 
     def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
         """Return the keyspace and token range of a request, after checking that this node replicates them."""
-        keyspace, token_range = codec.check_keyspace(request.keyspace), codec.read_range(request)
-        if keyspace not in self._registry.replicas:
-            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+        keyspace, token_range = self._registry.resolve_keyspace(request.keyspace), codec.read_range(request)
         self._check_ring(keyspace, token_range)
         return keyspace, token_range
 

@@ -16,8 +16,8 @@ from repair_peers import tokens_to_fetch, tokens_to_push
 from antientropy.core import index
 from antientropy.core.diff import by_sketch, by_tree
 from antientropy.core.diff.locator import LocateReply, LocateRequest, Locator, handle_request
-from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsReply, RowsRequest, SymbolsRequest
-from antientropy.core.index import list_rows
+from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsRequest, SymbolsRequest
+from antientropy.core.index import Page, list_rows
 from antientropy.core.merkle import HashTree
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
@@ -380,7 +380,7 @@ def test_search_terminates_if_hashes_always_differ() -> None:
             rows_per_reply = list_rows(remote, 4 * level, request.hashes.nodes, 0)
             reply = LocateReply(
                 hashes=HashesReply(3, np.full(count, 0xFFFF, np.uint16), hashes),
-                leaves=None if level < 2 else RowsReply(rows_per_reply.rows, rows_per_reply.last),
+                leaves=None if level < 2 else rows_per_reply,
             )
         locator.feed(reply)
     assert locator.complete_to == TOKEN_MAX
@@ -432,7 +432,7 @@ def test_unrequested_or_unordered_rows_are_rejected(tokens: list[int], last: int
     count = len(tokens)
     rows = RowDigests(np.array(tokens, np.uint64), np.zeros(count, np.uint64), np.zeros((count, 2), np.uint64))
     with pytest.raises(PeerMessageError, match=match):
-        tree_search.feed_rows(RowsReply(rows, last))
+        tree_search.feed_rows(Page(rows, last))
 
 
 REQUESTS = [
