@@ -169,9 +169,9 @@ class LiveIndex(Index):
         # The edge rows of earlier leaves are part of those leaves, which the tree already counts.
         within_leaf = edge_sums.take(slice(1, None)).minus(edge_sums.take(np.searchsorted(leaves, leaves)))
         prefixes = _sum_leaves(self._prefix_tree, leaves).plus(within_leaf)
-        is_kept = np.isin(self._boundaries, query.boundaries) | (
-            len(self._boundaries) + len(boundaries) <= BOUNDARIES_MAX
-        )
+        is_kept = np.ones(len(self._boundaries), np.bool_)
+        if len(self._boundaries) + len(boundaries) > BOUNDARIES_MAX:
+            is_kept = np.isin(self._boundaries, query.boundaries)
         boundaries = np.concatenate((self._boundaries[is_kept], boundaries))
         order = np.argsort(boundaries)
         self._boundaries = boundaries[order]

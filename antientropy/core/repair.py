@@ -240,7 +240,8 @@ class SessionStateMachine:
         if not all_delivered:
             self._clear_streamed()
         if self._last_stream is not None:
-            self._needs_digests |= self._last_stream.complete_to >= self.token_range.last
+            if self._last_stream.complete_to >= self.token_range.last:
+                self._needs_digests = True
             self._owed_tokens = np.setdiff1d(self._owed_tokens, self._last_stream.plan.colliding_tokens)
 
     def record_skipped(self, endpoint: str, tokens: Iterable[int], *, is_source: bool) -> None:
@@ -322,7 +323,8 @@ class SessionStateMachine:
         if self.mode is RepairMode.PREVIEW:
             return self._finish_preview(plan, in_flight, complete_to)
         # Rows that are left in place could fill every later pass, and keep the search from reaching the other tokens.
-        in_flight &= complete_to >= self.token_range.last
+        if complete_to < self.token_range.last:
+            in_flight[:] = False
         peers_without_digests = tuple(endpoint for endpoint, diff in diffs_by_peer.items() if not diff.with_digests)
         if not peers_without_digests:
             self._update_owed_tokens(plan, complete_to)
@@ -344,14 +346,16 @@ class SessionStateMachine:
             # A winner that was chosen before the baseline may be older than the row that is owed.
             delivered = self._last_stream.plan.find_delivered(plan, targets)
             owed = np.setdiff1d(owed, np.intersect1d(delivered, self._owed_at_last_stream))
-        has_no_baseline = differing > np.uint64(self._baseline_to) if self._baseline_to >= 0 else slice(None)
-        self._owed_tokens = np.union1d(owed, differing[has_no_baseline])
+        if self._baseline_to >= 0:
+            # A token that differs only after its baseline was written concurrently. Owing it could go on forever.
+            differing = differing[differing > np.uint64(self._baseline_to)]
+        self._owed_tokens = np.union1d(owed, differing)
         self._baseline_to = max(self._baseline_to, complete_to)
         self._needs_digests = True
 
     def _choose_step_for_owed_rows(self, plan: RepairPlan, in_flight: NDArray[np.bool_], complete_to: int) -> Step:
         is_owed = np.isin(plan.tokens, self._owed_tokens) & plan.transfer_mask
-        is_deferred = in_flight & ~(is_owed & self._has_waited)
+        is_deferred = in_flight & ~is_owed if self._has_waited else in_flight
         due_plan = plan.select(~is_deferred)
         self._note_differing_peers(due_plan)
         is_covered = self._baseline_to >= self.token_range.last
@@ -386,9 +390,8 @@ class SessionStateMachine:
         for peer in self._states.values():
             if peer.diff is not None:
                 difference = peer.diff.difference
-                peer.has_differed |= len(difference.colliding) > 0 or bool(
-                    np.isin(difference.tokens, due_plan.tokens).any()
-                )
+                if len(difference.colliding) or np.isin(difference.tokens, due_plan.tokens).any():
+                    peer.has_differed = True
 
     def _make_plan(self, active_peers: list[str], diffs_by_peer: dict[str, DiffResult], complete_to: int) -> RepairPlan:
         replica_numbers = {endpoint: number for number, endpoint in enumerate([LOCAL, *active_peers])}

@@ -308,7 +308,9 @@ def prepare_merge(roster: Roster, host_id: str, other: Roster, *, is_configured:
         is_configured: Whether the member insists on its replication factor.
     """
     is_same_factor = other.replication_factor == roster.replication_factor
-    if (roster.created_at and roster.identity == other.identity) or (is_same_factor and not other.created_at):
+    if roster.created_at and roster.identity == other.identity:
+        return roster
+    if not other.created_at and is_same_factor:
         return roster
     local, listed = roster.members[host_id], other.members.get(host_id)
     is_recreated = roster.created_at == other.created_at and roster.recreated_at < other.recreated_at
@@ -317,8 +319,11 @@ def prepare_merge(roster: Roster, host_id: str, other: Roster, *, is_configured:
             return replace(roster, recreated_at=other.recreated_at)
         # This is not the store that took part. It counts as a backup, and the members that it knows stay outside.
         return replace(other, members={host_id: replace(local, sequence=0)})
+    # The members of the other cluster would count as complete without the rows of this one (invariant 8).
+    if roster.is_used or other.seniority <= roster.seniority:
+        return None
     # A node with the wrong factor must never enter the roster, where it would own partitions even after it has stopped.
-    if roster.is_used or other.seniority <= roster.seniority or (is_configured and not is_same_factor):
+    if is_configured and not is_same_factor:
         return None
     # The other nodes that this one has met are left out, because they decide for themselves.
     local = local.with_states(dict.fromkeys(range(PARTITIONS), PartitionState.NONE))

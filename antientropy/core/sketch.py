@@ -285,7 +285,9 @@ def compute_symbols(
     bases = np.cumsum(lengths) - lengths - firsts
     has_uniform_spans = not bool(firsts.any()) and bool((lasts == lasts[:1]).all())
     last = int(lasts.max(initial=0))
-    for start in range(0, len(tokens), _BLOCK_ROWS) if last else ():
+    if not last:
+        return symbols
+    for start in range(0, len(tokens), _BLOCK_ROWS):
         block = slice(start, start + _BLOCK_ROWS)
         group = groups[block]
         seeds, checksums = hashes(tokens[block], versions[block], epoch)
@@ -296,7 +298,8 @@ def compute_symbols(
             _apply_signs(checksums, sign),
         )
         base = bases[group]
-        for positions, indices in [walk_all(seeds, last)] if len(seeds) <= _PLAIN_LOOP_ITEMS_MAX else walk(seeds, last):
+        rounds = [walk_all(seeds, last)] if len(seeds) <= _PLAIN_LOOP_ITEMS_MAX else walk(seeds, last)
+        for positions, indices in rounds:
             selected_items, index = positions, indices
             if not has_uniform_spans:
                 item_groups = group[positions]

@@ -184,9 +184,11 @@ class RepairScheduler:
             self._wakeup_event.clear()
             try:
                 await self._update_schedule()
-                while not self._is_paused and (
-                    due_ranges := self._schedule.get_due_ranges(now := self._clock(), _get_local_utc_offset(now))
-                ):
+                while not self._is_paused:
+                    now = self._clock()
+                    due_ranges = self._schedule.get_due_ranges(now, _get_local_utc_offset(now))
+                    if not due_ranges:
+                        break
                     await self._repair(due_ranges)
             except AntiEntropyError as error:
                 logger.warning("failed to update the repair schedule: %s", error)

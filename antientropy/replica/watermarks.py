@@ -57,7 +57,10 @@ class WatermarkStore:
         with self._lock:
             if as_of and not self.is_initialized:
                 before = self.read()
-                self.renew(as_of, ~before.is_confirmed & ((before.fence > 0) | (self._store.row_count == 0)))
+                buckets = ~before.is_confirmed
+                if self._store.row_count:
+                    buckets &= before.fence > 0
+                self.renew(as_of, buckets)
             self.is_initialized = True
 
     def renew(self, as_of: int, buckets: Buckets) -> None:

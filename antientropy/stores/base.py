@@ -416,11 +416,17 @@ class RowStore(ABC):
         """
         incoming_rows = self._check_rows(rows)
         if from_repair and self._slices_repair_writes:
-            return self._fair_lock.write(incoming_rows, lambda part: self._write_rows(_put_each, repair_rows=part)[0])
+            return self._fair_lock.write(incoming_rows, self._write_repair_rows)
         with self._fair_lock.hold():
             if from_repair:
-                return self._write_rows(_put_each, repair_rows=incoming_rows)[0]
+                return self._write_repair_rows(incoming_rows)
             return self._write_rows(_put_each, incoming_rows)[0]
+
+    def _write_repair_rows(self, rows: Iterable[Row]) -> int:
+        """Store the winners in one transaction, regardless of the watermarks, and count them. Hold the lock."""
+        # A time slice ends between two rows, so they are stored one by one even if the store can write batches.
+        changes = self._change_rows(lambda transaction: _put_each(transaction, rows))
+        return int(np.count_nonzero(changes.signs > 0))
 
     def write(self, rows: Iterable[Row], write_backs: Iterable[Row] = ()) -> list[Row]:
         """Store the rows that win over the stored ones in one durable transaction, and return the rejected rows.
@@ -459,9 +465,8 @@ class RowStore(ABC):
     def _write_rows(
         self,
         put: Callable[[StoreTransaction, Iterable[Row]], Changes],
-        rows: Iterable[Row] = (),
+        rows: Iterable[Row],
         write_backs: Iterable[Row] = (),
-        repair_rows: Iterable[Row] = (),
     ) -> tuple[int, list[Row]]:
         """Pass the rows that are not rejected to `put` in one transaction. The caller holds the lock.
 
@@ -487,7 +492,6 @@ class RowStore(ABC):
             admitted = chain(
                 admit(transaction, rows, watermarks.is_fenced),
                 admit(transaction, write_backs, watermarks.is_expired),
-                repair_rows,
             )
             return put(transaction, admitted)
 

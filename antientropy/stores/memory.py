@@ -145,7 +145,8 @@ class _Table:
         self.metadata[name] = value
 
     def _count(self, row: Row, sign: int) -> None:
-        self.tombstone_count += sign * row.deleted
+        if row.deleted:
+            self.tombstone_count += sign
         self.stored_bytes += sign * (len(row.key) + len(row.value))
 
 

@@ -7,7 +7,7 @@ than are precomputed is split further. A bucket is not split, so its additional 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import numpy as np
@@ -311,13 +311,25 @@ class Nodes:
     nodes: Indices
 
 
+@dataclass(slots=True, eq=False)
+class FinishedNodes:
+    """The nodes that need no more symbols after a reply.
+
+    Attributes:
+        decoded: The fully decoded nodes, with their items.
+        to_list: The nodes for which listing the rows takes fewer bytes than the sketch.
+        failed: The nodes whose sketches are inconsistent or do not decode.
+    """
+
+    decoded: list[tuple[Nodes, Items]] = field(default_factory=list)
+    to_list: list[Nodes] = field(default_factory=list)
+    failed: list[Nodes] = field(default_factory=list)
+
+
 class SketchSearch:
     """A sketch-based search of a snapshot's range. Call :meth:`next_request` and :meth:`feed` alternately.
 
     Attributes:
-        results: The fully decoded nodes, with their items.
-        nodes_to_list: The nodes for which listing the rows takes fewer bytes than the sketch.
-        failed_nodes: The nodes whose sketches are inconsistent or do not decode.
         complete_to: The last token that the search covers. It is below ``TOKEN_MAX`` if too many rows differ.
     """
 
@@ -327,9 +339,6 @@ class SketchSearch:
         self._may_list_rows = may_list_rows
         self._items_max = items_max
         self._pending_request: SymbolsRequest | None = None
-        self.results: list[tuple[Nodes, Items]] = []
-        self.nodes_to_list: list[Nodes] = []
-        self.failed_nodes: list[Nodes] = []
         self.complete_to = TOKEN_MAX
         imbalance = snapshot.tree.root.count - remote_count
         self._start_decoder(SketchDecoder(0, np.zeros(1, np.int64), snapshot.sketch.epoch, imbalance))
@@ -362,8 +371,8 @@ class SketchSearch:
         )
         return self._pending_request
 
-    def feed(self, remote: Symbols) -> None:
-        """Process the symbols that the peer sent for the pending request."""
+    def feed(self, remote: Symbols) -> FinishedNodes:
+        """Process the symbols that the peer sent for the pending request, and return the nodes that they finish."""
         request = self._pending_request
         if request is None:
             raise RuntimeError("no request for symbols is pending; call next_request() first")
@@ -371,30 +380,30 @@ class SketchSearch:
         local = node_symbols(self._snapshot, request.bits, request.nodes, request.firsts, request.lasts)
         sketch_indices = np.searchsorted(self._decoder.nodes, request.nodes)
         self._decoder.add(sketch_indices, request.lasts - request.firsts, local.minus(remote))
-        self._plan_next_batch()
+        return self._plan_next_batch()
 
-    def _plan_next_batch(self) -> None:
+    def _plan_next_batch(self) -> FinishedNodes:
         """Retire the decoded and failed nodes, and plan the next batch of symbols for the remaining ones."""
-        decoder = self._decoder
+        decoder, finished = self._decoder, FinishedNodes()
         is_undecodable = (
             self._is_active & (decoder.has_failed | (decoder.lengths >= SYMBOLS_PER_SKETCH_MAX)) & ~decoder.is_decoded
         )
-        self._retire_nodes(self.failed_nodes, np.flatnonzero(is_undecodable))
+        self._retire_nodes(finished.failed, np.flatnonzero(is_undecodable))
         self._is_active &= ~decoder.is_decoded
         active_indices = np.flatnonzero(self._is_active)
         if not len(active_indices):
-            self._collect_results()
-            return
+            self._collect_results(finished)
+            return finished
         items = self._estimate_items(active_indices)
         if self._may_list_rows:
-            self._retire_nodes(self.nodes_to_list, active_indices[self._select_cheaper_to_list(active_indices, items)])
+            self._retire_nodes(finished.to_list, active_indices[self._select_cheaper_to_list(active_indices, items)])
         if decoder.bits == BUCKET_BITS:
             self._defer_excess_nodes(active_indices, items)
         is_still_active = self._is_active[active_indices]
         active_indices, items = active_indices[is_still_active], items[is_still_active]
         if not len(active_indices):
-            self._collect_results()
-            return
+            self._collect_results(finished)
+            return finished
         lengths = decoder.lengths[active_indices]
         symbol_counts = symbols_needed(items)
         capacity = PRECOMPUTED_SYMBOLS * np.where(
@@ -406,9 +415,11 @@ class SketchSearch:
         if not decoder.bits and int(lengths[0]) < _ESTIMATE_SYMBOLS and float(items[0]) > _ESTIMATE_FIRST_ITEMS_MIN:
             self._targets[:] = _ESTIMATE_SYMBOLS
         elif decoder.bits < BUCKET_BITS and needs_split:
+            self._collect_results(finished)
             self._split_nodes(active_indices, items)
         else:
             self._targets[active_indices] = self._compute_targets(lengths, items)
+        return finished
 
     def _compute_targets(self, lengths: Indices, items: NDArray[np.float64]) -> Indices:
         """Return the target length of each sketch, based on its estimated item count and a minimum growth of 25%.
@@ -482,18 +493,17 @@ class SketchSearch:
             destination.append(Nodes(self._decoder.bits, self._decoder.nodes[sketch_indices]))
             self._is_active[sketch_indices] = False
 
-    def _collect_results(self) -> None:
+    def _collect_results(self, finished: FinishedNodes) -> None:
         """Collect the items of the decoded sketches before the decoder is discarded."""
         decoded_nodes = np.flatnonzero(self._decoder.is_decoded)
         items = self._decoder.items
         if len(decoded_nodes):
             decoded_items = items.take(self._decoder.is_decoded[items.sketches])
-            self.results.append((Nodes(self._decoder.bits, self._decoder.nodes[decoded_nodes]), decoded_items))
+            finished.decoded.append((Nodes(self._decoder.bits, self._decoder.nodes[decoded_nodes]), decoded_items))
 
     def _split_nodes(self, active_indices: Indices, items: NDArray[np.float64]) -> None:
         """Replace the active nodes with descendants that have a few dozen items each."""
         decoder = self._decoder
-        self._collect_results()
         steps = int(np.ceil(np.log2(max(float(items.mean()) / _ITEMS_PER_NODE, 2.0))))
         bits = min(decoder.bits + steps, BUCKET_BITS)
         steps = bits - decoder.bits

@@ -24,7 +24,7 @@ from typing import Final
 
 import numpy as np
 
-from antientropy.core.diff.by_sketch import Items, Nodes, SketchSearch
+from antientropy.core.diff.by_sketch import FinishedNodes, Items, Nodes, SketchSearch
 from antientropy.core.diff.by_tree import TreeSearch, handle_hashes_request
 from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.index import SearchSnapshot, list_rows, node_symbols
@@ -160,8 +160,7 @@ class Locator:
         if request.symbols is not None and self._sketch is not None:
             if reply.symbols is None or len(reply.symbols) != len(request.symbols):
                 raise PeerMessageError(f"the Locate reply lacks the {len(request.symbols)} requested symbols")
-            self._sketch.feed(reply.symbols)
-            self._collect_sketch_results(self._sketch)
+            self._collect_sketch_results(self._sketch.feed(reply.symbols))
         self._fall_back_to_digests()
 
     @property
@@ -205,15 +204,14 @@ class Locator:
             self.has_compared_digests = True
             self._tree.descend(0, np.zeros(1, np.int64), with_digests=True)
 
-    def _collect_sketch_results(self, sketch: SketchSearch) -> None:
+    def _collect_sketch_results(self, finished: FinishedNodes) -> None:
         """Collect the items that the sketches decoded, and pass the remaining nodes to the tree search."""
-        for nodes, items in sketch.results:
+        for nodes, items in finished.decoded:
             self._accept_items(nodes, items)
-        for nodes in sketch.nodes_to_list:
+        for nodes in finished.to_list:
             self._tree.list_nodes(nodes.bits, nodes.nodes)
-        for nodes in sketch.failed_nodes:
+        for nodes in finished.failed:
             self._tree.descend(nodes.bits, nodes.nodes)
-        sketch.results, sketch.nodes_to_list, sketch.failed_nodes = [], [], []
 
     def _accept_items(self, nodes: Nodes, items: Items) -> None:
         """Validate decoded items against the local rows, and fall back to a tree descent for nodes that fail.

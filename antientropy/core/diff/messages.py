@@ -251,12 +251,11 @@ class LocateRequest:
 
     def encode(self) -> bytes:
         """Return the binary encoding of all parts."""
-        flags = (
-            _SYMBOLS_FLAG * (self.symbols is not None)
-            | _HASHES_FLAG * (self.hashes is not None)
-            | _ROWS_FLAG * (self.rows is not None)
-        )
-        parts = [part.encode() for part in (self.symbols, self.hashes, self.rows) if part is not None]
+        flags, parts = 0, []
+        for flag, part in ((_SYMBOLS_FLAG, self.symbols), (_HASHES_FLAG, self.hashes), (_ROWS_FLAG, self.rows)):
+            if part is not None:
+                flags |= flag
+                parts.append(part.encode())
         return bytes((flags,)) + b"".join(parts)
 
     @classmethod

@@ -122,9 +122,8 @@ class RepairCoordinator:
                 await self._repair_unequal_ranges(await self._validate())
             self.progress.finish(*self._summarize_outcome())
         except asyncio.CancelledError:
-            self.progress.finish(
-                RepairState.CANCELLED, f"Repair cancelled{self.cancel_reason and f': {self.cancel_reason}'}"
-            )
+            message = f"Repair cancelled: {self.cancel_reason}" if self.cancel_reason else "Repair cancelled"
+            self.progress.finish(RepairState.CANCELLED, message)
             raise
         except TimeoutError:
             self.progress.finish(
@@ -145,7 +144,7 @@ class RepairCoordinator:
             scope = "" if token_range.is_full else f", tokens {token_range}"
         self.progress.report(
             f"Starting repair of keyspace {context.keyspace} "
-            f"with {len(replicas)} replica{'s' * (len(replicas) != 1)}{scope}"
+            f"with {len(replicas)} replica{'' if len(replicas) == 1 else 's'}{scope}"
         )
         for endpoint in self._down_peers:
             self.progress.report(f"{endpoint} is down and will be skipped in this repair")
@@ -374,7 +373,8 @@ class RepairCoordinator:
                 f"{operation} partially completed: {'; '.join(reasons)} ({self._format_totals()})",
             )
         notes = [f"skipped because down: {', '.join(self._down_peers)}"] if self._down_peers else []
-        notes += [] if all(selection.is_complete for selection in context.ranges) else [_UNKNOWN_REPLICAS_NOTE]
+        if not all(selection.is_complete for selection in context.ranges):
+            notes.append(_UNKNOWN_REPLICAS_NOTE)
         if count := sum(len(selection.replicas) > 1 and not selection.peers for selection in context.ranges):
             notes.append(f"{count} of {len(context.ranges)} ranges were not compared, as no other replica was selected")
         self._notes = list(notes)
@@ -388,7 +388,7 @@ class RepairCoordinator:
 
     def _format_totals(self) -> str:
         statistics = self.progress.statistics
-        differences_text = f"{statistics.rows_differing:,} row{'s' * (statistics.rows_differing != 1)} differed"
+        differences_text = f"{statistics.rows_differing:,} row{'' if statistics.rows_differing == 1 else 's'} differed"
         if self.context.options.mode is RepairMode.PREVIEW:
             return f"{differences_text}, nothing was moved"
         unit = "row copy" if statistics.rows_moved == 1 else "row copies"

@@ -138,7 +138,7 @@ class SyncTask:
         local_endpoint = self._context.local_endpoint
         self._progress.report_detail(
             f"Endpoint {source.endpoint if source else local_endpoint} sent {len(transfer.tokens)} "
-            f"row{'s' * (len(transfer.tokens) != 1)} to "
+            f"row{'' if len(transfer.tokens) == 1 else 's'} to "
             f"{target.endpoint if target else local_endpoint} for {self._context.keyspace}"
         )
         return True

@@ -73,10 +73,8 @@ def _find_objection(
     if not is_covered(token_range, overlapping_ranges):
         return _Response.OUTCOME_NOT_HELD
     for local_range in overlapping_ranges:
-        if coordinator not in local_range.replicas or replicas_hash not in (
-            0,
-            codec.hash_replicas(local_range.replicas),
-        ):
+        has_other_replicas = replicas_hash != 0 and replicas_hash != codec.hash_replicas(local_range.replicas)
+        if coordinator not in local_range.replicas or has_other_replicas:
             return _Response.OUTCOME_DISPUTED
     return None
 

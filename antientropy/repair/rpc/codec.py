@@ -40,7 +40,8 @@ from antientropy.v1 import repair_pb2 as pb
 
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
 _UNIFORM_VERSION_MARKER: Final = 255
-#: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
+#: The tombstone modes of a chunk, which state how many of its rows are tombstones.
+_TOMBSTONE_MODE_NONE: Final = 0
 _TOMBSTONE_MODE_ALL: Final = 1
 _TOMBSTONE_MODE_SOME: Final = 2
 #: The number of hash function versions that can be encoded together with the epoch in one integer.
@@ -288,9 +289,12 @@ def encode_batch(batch: RowBatch) -> Iterator[EncodedChunk]:
 def _encode_chunk(batch: RowBatch) -> EncodedChunk:
     count, headers = len(batch), batch.headers
     tombstone_flags = headers.tombstones
-    tombstone_mode = (
-        _TOMBSTONE_MODE_SOME if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
-    )
+    if tombstone_flags.all():
+        tombstone_mode = _TOMBSTONE_MODE_ALL
+    elif tombstone_flags.any():
+        tombstone_mode = _TOMBSTONE_MODE_SOME
+    else:
+        tombstone_mode = _TOMBSTONE_MODE_NONE
     columns = (
         varint(count << 2 | tombstone_mode),
         pack_column(np.fromiter(map(len, batch.keys), np.uint64, count)),
@@ -341,9 +345,8 @@ def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
     # Check the individual lengths first, because a sum of huge lengths could overflow to the expected size.
     content = message.content
     content_bytes = len(content)
-    if max(int(key_lengths.max()), int(value_lengths.max())) > content_bytes or content_bytes != int(
-        key_lengths.sum() + value_lengths.sum()
-    ):
+    longest_bytes = max(int(key_lengths.max()), int(value_lengths.max()))
+    if longest_bytes > content_bytes or int(key_lengths.sum() + value_lengths.sum()) != content_bytes:
         raise PeerMessageError(
             f"invalid chunk: the key and value lengths do not add up to its {content_bytes} content bytes"
         )
