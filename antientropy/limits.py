@@ -32,7 +32,7 @@ PIECE_BYTES_MAX: Final = 1024 * 1024
 ROWS_PER_COMMIT: Final = 2_048
 #: The maximum number of rows in one chunk of row digests, which is 512 KiB at 32 bytes per row.
 DIGESTS_PER_CHUNK_MAX: Final = 16_384
-#: The maximum number of tree nodes in one request. The hashes of their children take 512 KiB.
+#: The maximum number of tree nodes whose rows one request lists. Their numbers take at most 12 KiB.
 NODES_PER_REQUEST_MAX: Final = 4_096
 #: The maximum number of tokens in one request for rows (128 KiB), so that a failed request is cheap to repeat.
 TOKENS_PER_REQUEST_MAX: Final = 16_384
@@ -78,7 +78,7 @@ REMOVED_MEMBERS_MAX: Final = 4_096
 UPDATES_QUEUED_MAX: Final = 256
 #: The maximum number of changes queued for the index. When the queue is full, the writer applies them in 1 to 2 ms.
 PENDING_CHANGES_MAX: Final = 1_024
-#: The maximum size of a metadata value. It leaves room for a list of replicas for each of 256 buckets.
+#: The maximum size of a metadata value. It leaves room for the roster of the largest cluster.
 METADATA_ENTRY_BYTES_MAX: Final = 1024 * 1024
 #: The maximum size of a metadata name, encoded as UTF-8.
 METADATA_NAME_BYTES_MAX: Final = 64
@@ -115,7 +115,7 @@ SKIPPED_ROWS_LISTED_MAX: Final = 10
 SKIP_REASON_CHARACTERS_MAX: Final = 400
 #: The maximum number of changes to its range that a snapshot can undo (33 MB). An updated row counts twice.
 SNAPSHOT_CHANGES_MAX: Final = 1_000_000
-#: The maximum number of repaired ranges that a node reports. This is ample, as a node owns at most 256 tokens.
+#: The maximum number of repaired ranges that a node reports. This is ample, as a cluster has 256 partitions.
 REPAIRED_RANGES_MAX: Final = 1_024
 #: The maximum number of symbols in one request. The reply takes 900 kB, under a quarter of gRPC's default limit.
 SYMBOLS_PER_REQUEST_MAX: Final = 40_960

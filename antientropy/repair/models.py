@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING
 
+from antientropy.core.merkle import Root
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
-
-if TYPE_CHECKING:  # Importing this at run time would make programs that only print reports load numpy.
-    from antientropy.core.merkle import Root
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +25,7 @@ class RepairOptions:
         full: Make every participant rebuild its hash tree with a new hash seed, instead of trusting the tree that it
             maintains incrementally (``-full``).
         force: Skip replicas that are down and still report the repair as completed (``--force``). A forced repair
-            never counts as a repair of all replicas.
+            never counts as a repair of all replicas. It also includes stale replicas, which can resurrect deleted rows.
         trace: Report every request with its size and duration.
 
     Example:

@@ -138,7 +138,6 @@ class RepairService:
         self.clock: Final = clock
         # More threads would be no faster, and would compete with the application for the GIL while one of them holds a
         # store's write lock. Long-running work has its own thread, so that it does not delay responses to peers.
-        # Sessions also rely on the single thread, because a snapshot is not thread-safe.
         self._executor = ThreadPoolExecutor(1, "antientropy")
         self._maintenance_executor = ThreadPoolExecutor(1, "antientropy maintenance")
         self._history = RepairHistory(self.config.data_dir)

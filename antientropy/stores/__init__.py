@@ -1,1 +1,1 @@
-"""The ``RowStore`` protocol, and its in-memory and LMDB implementations."""
+"""The ``RowStore`` base class, and its in-memory and LMDB implementations."""

@@ -91,7 +91,7 @@ class Locator:
         Args:
             snapshot: The local rows. They are read throughout the search.
             remote_count: The number of rows that the peer has in the range, according to its root.
-            strategy: The search strategy. Only tests and benchmarks choose another one than ``AUTO``.
+            strategy: The search strategy. Only tests choose another one than ``AUTO``.
             with_digests: Whether to descend the tree and compare digests, which also finds rows with equal versions and
                 different content. If False, such rows are found only when nothing else explains why the roots differ.
             salt: A random salt for the tree hashes. Use a different one for each session.

@@ -395,7 +395,6 @@ class RepairSession:
                 rows_max=self._pass_rows_max,
             )
 
-        # The searches of all peers share the snapshot. The executor has one thread, so they never use it concurrently.
         locator = await context.run_in_thread(create_locator)
         while True:
             request = await context.run_in_thread(locator.next_request)
