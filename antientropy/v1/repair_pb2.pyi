@@ -703,28 +703,9 @@ Global___OperationResults: _TypeAlias = OperationResults  # noqa: Y015
 class CompareRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    class _Open:
-        ValueType = _typing.NewType("ValueType", _builtins.int)
-        V: _TypeAlias = ValueType  # noqa: Y015
-
-    class _OpenEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[CompareRequest._Open.ValueType], _builtins.type):
-        DESCRIPTOR: _descriptor.EnumDescriptor
-        OPEN_IF_UNEQUAL: CompareRequest._Open.ValueType  # 0
-        OPEN_ALWAYS: CompareRequest._Open.ValueType  # 1
-        """Open the session even if the roots are equal, in that case without a snapshot, to receive rows from other replicas."""
-        OPEN_NONE: CompareRequest._Open.ValueType  # 2
-        """Only compare, and close the session if it is open."""
-
-    class Open(_Open, metaclass=_OpenEnumTypeWrapper): ...
-    OPEN_IF_UNEQUAL: CompareRequest.Open.ValueType  # 0
-    OPEN_ALWAYS: CompareRequest.Open.ValueType  # 1
-    """Open the session even if the roots are equal, in that case without a snapshot, to receive rows from other replicas."""
-    OPEN_NONE: CompareRequest.Open.ValueType  # 2
-    """Only compare, and close the session if it is open."""
-
     SESSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
-    OPEN_FIELD_NUMBER: _builtins.int
+    KEEP_OPEN_FIELD_NUMBER: _builtins.int
     HASH_SCHEME_FIELD_NUMBER: _builtins.int
     ROOT_DIGEST_FIELD_NUMBER: _builtins.int
     ROW_COUNT_FIELD_NUMBER: _builtins.int
@@ -736,10 +717,11 @@ class CompareRequest(_message.Message):
     FORCED_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
     session: _builtins.int
-    """The session ID. The coordinator chooses one that is greater than its earlier ones. It may be 0 only with OPEN_NONE."""
+    """The session ID. The coordinator chooses one that is greater than its earlier ones. It is never 0."""
     sequence: _builtins.int
     """The sequence number within the session, starting at 0. A retry repeats it, and a lower number marks a late request."""
-    open: Global___CompareRequest.Open.ValueType
+    keep_open: _builtins.bool
+    """Open the session even if the roots are equal, in that case without a snapshot, to receive rows from other replicas."""
     hash_scheme: _builtins.int
     """16 * the hash epoch + the version of the hash functions. Roots are comparable only if this is equal on both sides.
     If 0, the value from the request that opened the session is used.
@@ -770,7 +752,7 @@ class CompareRequest(_message.Message):
         *,
         session: _builtins.int = ...,
         sequence: _builtins.int = ...,
-        open: Global___CompareRequest.Open.ValueType = ...,
+        keep_open: _builtins.bool = ...,
         hash_scheme: _builtins.int = ...,
         root_digest: _builtins.bytes = ...,
         row_count: _builtins.int = ...,
@@ -784,7 +766,7 @@ class CompareRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["watermarks", b"watermarks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keyspace", b"keyspace", "open", b"open", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_token", b"first_token", "forced", b"forced", "hash_scheme", b"hash_scheme", "keep_open", b"keep_open", "keyspace", b"keyspace", "owner", b"owner", "preview", b"preview", "root_digest", b"root_digest", "row_count", b"row_count", "sequence", b"sequence", "session", b"session", "tokens_after", b"tokens_after", "watermarks", b"watermarks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -803,7 +785,7 @@ class CompareResponse(_message.Message):
     row_count_delta: _builtins.int
     """The participant's row count minus the one in the request. It is set only if the roots differ."""
     hash_scheme: _builtins.int
-    """The participant's hash scheme, if it differs from the request's. The side with the lower epoch rebuilds its index,
+    """The participant's hash scheme, if it differs from the request's. The side with the older epoch rebuilds its index,
     and the coordinator then retries.
     """
     @_builtins.property
@@ -980,7 +962,6 @@ class SkippedRows(_message.Message):
         REASON_FIELD_NUMBER: _builtins.int
         token: _builtins.int
         key: _builtins.bytes
-        """Empty if the row is unreadable."""
         reason: _builtins.str
         """A printable predicate of at most 400 characters, such as "was rejected by the store: ..."."""
         def __init__(

@@ -47,7 +47,7 @@ from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_c
 from antientropy.repair.models import RepairState
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc.client import PeerClient, translate_errors
-from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKind
+from antientropy.repair.rpc.codec import CompareResult, RejectionKind
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import check_not_in_future, find_stale_error
@@ -266,14 +266,14 @@ class RepairSession:
         """The versions below which tombstones are left out, or None for a forced repair, which includes all."""
         return None if self._context.options.force else self._shared_watermarks.purge_watermarks
 
-    async def _send_compare(self, client: PeerClient, epoch: int, open_session: OpenSession) -> CompareResult:
+    async def _send_compare(self, client: PeerClient, epoch: int, *, keep_open: bool) -> CompareResult:
         """Compare the roots with one peer, and record the watermarks that it reports."""
         context = self._context
         result = await client.compare(
             self._root,
             self._shared_watermarks,
             epoch=epoch,
-            open_session=open_session,
+            keep_open=keep_open,
             forced=context.options.force,
             preview=context.options.mode is RepairMode.PREVIEW,
         )
@@ -285,7 +285,7 @@ class RepairSession:
         return result
 
     async def _compare_with_peer(self, client: PeerClient) -> None:
-        result = await self._send_compare(client, self._epoch, OpenSession.IF_UNEQUAL)
+        result = await self._send_compare(client, self._epoch, keep_open=False)
         if self._reject_if_stale(client.endpoint):
             return
         rejection = result.rejection
@@ -482,7 +482,7 @@ class RepairSession:
 
     async def _open_session(self, client: PeerClient) -> None:
         """Open a session on a peer that has none because it is in sync with this node, so that it can receive rows."""
-        result = await self._send_compare(client, self._context.replica.epoch, OpenSession.ALWAYS)
+        result = await self._send_compare(client, self._context.replica.epoch, keep_open=True)
         if result.watermarks is not None:
             raise SessionLostError(client.endpoint, "keeps changing its watermarks")
         if result.rejection is not None:

@@ -106,14 +106,7 @@ class Validator:
 
     async def _compare(self, request: pb.CompareRequest) -> pb.CompareResponse:
         if not request.session:
-            if request.open != pb.CompareRequest.OPEN_NONE:
-                raise PeerMessageError("cannot open a session without a session ID")
-            keyspace, token_range = self._resolve_range(request)
-            shared = codec.decode_watermarks(request.watermarks, token_range)
-            own = await self._registry.run_in_thread(self._registry.watermarks[keyspace].read)
-            purge_watermarks = _get_expiry_versions(request, token_range, shared, own)
-            replica = self._registry.replicas[keyspace]
-            return await self._compare_roots(replica, token_range, request, purge_watermarks, request.hash_scheme)
+            raise PeerMessageError("cannot open a session without a session ID")
         open_session = self._registry.find(request.session)
         if open_session is None and request.session in self._registry.closed_sessions:
             closed_session = self._registry.closed_sessions[request.session]
@@ -149,7 +142,7 @@ class Validator:
         """Open a session for a request, which must include the keyspace, the range and the owner."""
         if not request.keyspace:
             raise make_session_lost_error()
-        keyspace, token_range = self._resolve_range(request)
+        keyspace, token_range = self._registry.resolve_keyspace(request.keyspace), codec.read_range(request)
         owner = codec.check_endpoint(request.owner)
         self._check_ring(keyspace, token_range, owner)
         if len(self._registry.sessions) >= OPEN_SESSIONS_MAX:
@@ -167,18 +160,12 @@ class Validator:
             )
         return session
 
-    def _resolve_range(self, request: pb.CompareRequest) -> tuple[str, TokenRange]:
-        """Return the keyspace and token range of a request, after checking that this node replicates them."""
-        keyspace, token_range = self._registry.resolve_keyspace(request.keyspace), codec.read_range(request)
-        self._check_ring(keyspace, token_range)
-        return keyspace, token_range
-
-    def _check_ring(self, keyspace: str, token_range: TokenRange, coordinator: str = "") -> None:
-        """Reject the request unless this node holds ``token_range``, and so does ``coordinator`` if it is given."""
+    def _check_ring(self, keyspace: str, token_range: TokenRange, coordinator: str) -> None:
+        """Reject the request unless both this node and ``coordinator`` hold ``token_range``."""
         registry = self._registry
         if not registry.holds_range(keyspace, token_range):
             detail = f"{registry.membership.local_endpoint} does not hold these tokens of {keyspace}"
-        elif coordinator and not registry.holds_range(keyspace, token_range, coordinator):
+        elif not registry.holds_range(keyspace, token_range, coordinator):
             detail = f"{registry.membership.local_endpoint} does not know {coordinator} as a replica of these tokens"
         else:
             return
@@ -203,7 +190,7 @@ class Validator:
             )
         purge_watermarks = session.purge_watermarks = _get_expiry_versions(request, token_range, shared, own)
         replica = registry.replicas[keyspace]
-        response = await self._compare_roots(replica, token_range, request, purge_watermarks, session.hash_scheme)
+        response = await self._compare_roots(replica, token_range, remote_root, purge_watermarks, session.hash_scheme)
         # Send the watermarks even if the roots are equal, because a third replica may hold rows that were purged here.
         if not (request.forced or own.is_within(shared, tombstones.overlapping_buckets(token_range))):
             response.watermarks.CopyFrom(codec.encode_watermarks(own, token_range))
@@ -250,11 +237,10 @@ class Validator:
         self,
         replica: Replica,
         token_range: TokenRange,
-        request: pb.CompareRequest,
+        remote_root: Root,
         purge_watermarks: NDArray[np.uint64],
         hash_scheme: int,
     ) -> pb.CompareResponse:
-        remote_root = codec.decode_root(request.root_digest, request.row_count)
         hash_version, epoch = codec.decode_hash_scheme(hash_scheme)
         if hash_version != hashing.HASH_VERSION:
             raise _RequestRejected(
@@ -322,6 +308,6 @@ def _replay_response(request: pb.CompareRequest, session: ParticipantSession) ->
 
 def _should_keep_open(request: pb.CompareRequest, response: pb.CompareResponse) -> bool:
     """Return whether the session stays open after this response."""
-    if response.hash_scheme or response.HasField("rejection") or request.open == pb.CompareRequest.OPEN_NONE:
+    if response.hash_scheme or response.HasField("rejection"):
         return False
-    return request.open == pb.CompareRequest.OPEN_ALWAYS or not response.equal
+    return request.keep_open or not response.equal

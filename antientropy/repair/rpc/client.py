@@ -32,7 +32,7 @@ from antientropy.core.tombstones import Watermarks
 from antientropy.errors import PeerError, PeerMessageError, SessionLostError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
-from antientropy.repair.rpc.codec import CallTrace, CompareResult, OpenSession, Rejection, TransferResult
+from antientropy.repair.rpc.codec import CallTrace, CompareResult, Rejection, TransferResult
 from antientropy.repair.rpc.pacing import Assembler, Pacer
 from antientropy.repair.rpc.transport import CallError, PeerConnection
 from antientropy.replica.indexed import in_thread
@@ -157,7 +157,7 @@ class PeerClient:
         watermarks: Watermarks | None = None,
         *,
         epoch: int = 0,
-        open_session: OpenSession = OpenSession.IF_UNEQUAL,
+        keep_open: bool = False,
         forced: bool = False,
         preview: bool = False,
     ) -> CompareResult:
@@ -169,7 +169,7 @@ class PeerClient:
             root: The local root of the range, excluding tombstones older than the purge watermarks.
             watermarks: The combined watermarks of the session. None means all zeros.
             epoch: The hash epoch of ``root``.
-            open_session: The condition under which the peer opens the session or keeps it open.
+            keep_open: Leave the session open even if the roots are equal, so that the peer can receive rows.
             forced: Include the peer even if a replica is stale. Neither side then excludes any tombstones.
             preview: Whether no rows will be streamed, so that the peer does not save the watermarks.
 
@@ -180,7 +180,9 @@ class PeerClient:
             PeerError: The peer failed or violated the protocol.
         """
         request = pb.CompareRequest(
-            open=open_session.value,
+            session=self.session,
+            sequence=self._sequence,
+            keep_open=keep_open,
             root_digest=root.digest if root.count else b"",
             row_count=root.count,
             forced=forced,
@@ -193,17 +195,13 @@ class PeerClient:
         if not self._is_open:
             request.keyspace, request.owner = self._keyspace, self._owner
             codec.write_range(request, self._range)
-        if self._is_open or open_session is not OpenSession.NEVER:
-            request.session, request.sequence = self.session, self._sequence
-            self._sequence += 1
-            # If the response is lost, the peer may still have opened the session.
-            self._needs_close = True
+        self._sequence += 1
+        # If the response is lost, the peer may still have opened the session.
+        self._needs_close = True
         response = await self._call_unary("Compare", request, pb.CompareResponse)
         with self._translate_errors():
             result = self._parse_compare_response(response, root, epoch)
-        should_be_open = open_session is OpenSession.ALWAYS or (
-            open_session is OpenSession.IF_UNEQUAL and not result.equal
-        )
+        should_be_open = keep_open or not result.equal
         self._is_open = self._needs_close = should_be_open and result.rejection is None and result.epoch == epoch
         return result
 
@@ -344,7 +342,7 @@ class PeerClient:
     ) -> TransferResult:
         """Stream rows of the range to the peer, in token order. They are durable on the peer when this returns.
 
-        The session must be open on the peer. Use ``OpenSession.ALWAYS`` to open it on a peer that is in sync.
+        The session must be open on the peer. Compare with ``keep_open`` to open it on a peer that is in sync.
 
         Args:
             make_rows: A function that creates the row iterator. It is called once per attempt, and the iterator is
@@ -424,7 +422,7 @@ class PeerClient:
     ) -> TransferResult:
         """Ask the peer to stream its rows at ``tokens`` (strictly ascending) directly to the replica ``target``.
 
-        The session must also be open on the target. Use ``OpenSession.ALWAYS`` to open it on a target that is in sync.
+        The session must also be open on the target. Compare with ``keep_open`` to open it on a target that is in sync.
         The traffic between the two peers is added to this client's statistics. ``on_progress`` receives the number of
         rows sent so far.
 

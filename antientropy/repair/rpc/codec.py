@@ -459,17 +459,6 @@ def _check_lengths(
         raise PeerMessageError("invalid tombstone: expected an empty value")
 
 
-class OpenSession(Enum):
-    """The condition under which a comparison leaves the session open on the peer."""
-
-    NEVER = pb.CompareRequest.OPEN_NONE
-    """Compare the roots and close any open session, even if they differ."""
-    IF_UNEQUAL = pb.CompareRequest.OPEN_IF_UNEQUAL
-    """Open or renew the session if the roots differ, and close it if they are equal."""
-    ALWAYS = pb.CompareRequest.OPEN_ALWAYS
-    """Open the session even if the roots are equal, so that the peer can receive rows from other replicas."""
-
-
 class RejectionKind(Enum):
     """The reason why a replica cannot participate in a session."""
 

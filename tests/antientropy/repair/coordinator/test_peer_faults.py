@@ -39,7 +39,6 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, compute_retry_delay
-from antientropy.repair.rpc.codec import OpenSession
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
@@ -169,7 +168,7 @@ async def test_source_retries_push_to_target_within_one_send_call(peers: PeerNet
     session = peers.new_session_id()
     client, target_client = peers.make_client(source, session=session), peers.make_client(target, session=session)
     await client.compare(EMPTY_ROOT)
-    await target_client.compare(EMPTY_ROOT, open_session=OpenSession.ALWAYS)
+    await target_client.compare(EMPTY_ROOT, keep_open=True)
     peers.network.faults = MessageFault(FaultKind.DROP, "Push", is_request=False)
     result = await client.send_rows(target.endpoint, collect_tokens(rows))
     assert result.rows_sent == 50
@@ -183,7 +182,7 @@ async def test_closing_session_cancels_its_transfer(peers: PeerNetwork) -> None:
         peers.make_client(node, session=session) for session in [peers.new_session_id()] for node in (source, target)
     )
     await client.compare(EMPTY_ROOT)
-    await target_client.compare(EMPTY_ROOT, open_session=OpenSession.ALWAYS)
+    await target_client.compare(EMPTY_ROOT, keep_open=True)
     peers.network.faults = MessageFault(FaultKind.DROP, "Push", times=100)
     send_task = asyncio.ensure_future(client.send_rows(target.endpoint, collect_tokens(rows)))
     message_counts = peers.network.messages

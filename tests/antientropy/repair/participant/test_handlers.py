@@ -37,7 +37,7 @@ from antientropy.core.tokens import TokenRange
 from antientropy.errors import PeerError, SessionLostError
 from antientropy.repair.membership import ReplicatedRange
 from antientropy.repair.rpc.client import PeerClient
-from antientropy.repair.rpc.codec import CompareResult, OpenSession, Rejection, RejectionKind
+from antientropy.repair.rpc.codec import CompareResult, Rejection, RejectionKind
 from antientropy.replica.indexed import Replica
 from antientropy.v1 import repair_pb2 as pb
 
@@ -95,24 +95,11 @@ async def test_equal_compare_with_all_optional_fields_fits_in_100_bytes(peers: P
     assert peers.statistics.find_bytes <= 100
 
 
-async def test_compare_opens_no_session_if_open_session_is_never(peers: PeerNetwork) -> None:
-    local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(2)])
-    client = peers.make_client(remote)
-    response = await client.compare(local.root(), open_session=OpenSession.NEVER)
-    assert (response.equal, response.root_count) == (False, 1)
-    assert remote.service.session_count == 0
-    assert (await client.compare(remote.root(), open_session=OpenSession.NEVER)).equal
-    await client.compare(local.root())
-    assert remote.service.session_count == 1
-    await client.compare(local.root(), open_session=OpenSession.NEVER)
-    assert (remote.service.session_count, client.is_session_open) == (0, False)
-
-
 async def test_equal_replica_accepts_rows_in_session_without_snapshot(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1)])
     client = peers.make_client(remote)
     assert (await client.compare(local.root())).equal
-    assert (await client.compare(local.root(), open_session=OpenSession.ALWAYS)).equal
+    assert (await client.compare(local.root(), keep_open=True)).equal
     assert (remote.service.session_count, remote.service.snapshot_count) == (1, 0)
     assert (await client.push(lambda: iter([make_row(2)]))).rows_applied == 1
     assert await fetch_rows(client, [make_row(1).token]) == [make_row(1)]
@@ -379,7 +366,7 @@ async def test_source_streams_directly_to_third_replica(peers: PeerNetwork) -> N
         peers.make_client(target, session=session),
     )
     await source_client.compare(local.root())
-    await target_client.compare(local.root(), open_session=OpenSession.ALWAYS)
+    await target_client.compare(local.root(), keep_open=True)
     tokens = np.array(sorted(make_row(number).token for number in range(300)), np.uint64)
     result = await source_client.send_rows(target.endpoint, tokens)
     row_bytes = sum(len(row.key) + len(row.value) for row in source.rows())

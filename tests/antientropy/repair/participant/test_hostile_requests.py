@@ -44,7 +44,7 @@ SESSION = 77
         ("Compare", make_compare_request(Root(b"x" * 15, 1), SESSION), "digest"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, root_digest=b"x" * 16), "digest"),
         ("Compare", make_compare_request(Root(b"x" * 16, 2**63), SESSION), "count"),
-        ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), 0, open=pb.CompareRequest.OPEN_NONE), "count"),
+        ("Compare", make_compare_request(Root(b"x" * 16, 2**64 - 1), SESSION), "count"),
         ("Compare", make_compare_request(EMPTY_ROOT, 0), "session"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, first_token=9, tokens_after=2**64 - 9), "empty"),
         ("Compare", make_compare_request(EMPTY_ROOT, SESSION, keyspace="k" * 300), "keyspace"),
