@@ -84,3 +84,20 @@ def test_row_is_written_back_unless_a_write_quorum_has_returned_it() -> None:
     for first, second in ((old, new), (new, old)):
         replies = {"a": {b"key": first, b"other": other}, "b": {b"key": second, b"other": other}}
         assert reconcile(at_rest, replies) == ({b"key": new, b"other": other}, [new])
+
+
+def test_one_newer_reply_outweighs_any_number_that_agree() -> None:
+    old, new = Row(b"key", 1, b"old"), Row(b"key", 2, b"new")
+    replies = {"a": {b"key": old}, "b": {b"key": old}, "c": {b"key": new}}
+    assert reconcile(build_view(5, "abcde"), replies) == ({b"key": new}, [new])
+
+
+@FACTORS
+def test_member_can_be_lost_at_rest_unless_it_has_the_only_copy(factor: int) -> None:
+    assert build_view(factor, "abcde"[:factor]).can_lose("a") == (factor > 1)
+
+
+def test_views_have_the_same_digest_only_if_they_have_the_same_quorums() -> None:
+    views = [build_view(3, "abc"), build_view(3, "ab", "c"), build_view(3, "ab"), build_view(3, "abc", read_factor=5)]
+    assert len({view.digest for view in views}) == len(views)
+    assert build_view(3, "cba").digest == views[0].digest

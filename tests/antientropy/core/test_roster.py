@@ -22,11 +22,13 @@ from antientropy.core.roster import (
     can_release,
     choose_participants,
     find_pending_partitions,
+    find_replaced_members,
     find_sponsors,
     follow_placement,
     merge_peer_roster,
     needs_other_members,
     prepare_merge,
+    take_over_placement,
 )
 from antientropy.limits import REMOVED_MEMBERS_MAX
 
@@ -321,3 +323,64 @@ def test_only_a_member_without_rows_changes_to_another_cluster(
     remote = replace(roster(member("a", COMPLETE), created_at=other[0]), is_used=other[1])
     expected = {"joins": roster(member("me", sequence=1), created_at=0), "ignores": None, "merges": local}[outcome]
     assert prepare_merge(local, "me", remote, is_configured=True) == expected
+
+
+@pytest.mark.parametrize("created_at", [0, 100])
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_newcomer_adopts_another_factor_only_from_a_cluster_and_if_its_own_is_a_default(
+    *, created_at: int, is_configured: bool
+) -> None:
+    local = replace(roster(member("me", replication_factor=5), created_at=0), replication_factor=5)
+    prepared = prepare_merge(local, "me", roster(member("a"), created_at=created_at), is_configured=is_configured)
+    is_adopted = created_at and not is_configured
+    assert prepared == (roster(member("me", sequence=1), created_at=0) if is_adopted else None)
+
+
+def test_only_the_listed_stores_follow_an_accepted_loss() -> None:
+    me = member("me", COMPLETE, sequence=5)
+    local = replace(roster(me, member("outsider")), is_used=True, recreated_at=200)
+    recreated = replace(roster(me, member("a")), is_used=True, recreated_at=300)
+    assert prepare_merge(local, "me", recreated, is_configured=True) == replace(local, recreated_at=300)
+    for other in (
+        replace(recreated, members={}),
+        recreated.with_member(member("me", joined=11)),
+        replace(recreated, created_at=99),
+        replace(recreated, recreated_at=199),
+    ):
+        assert prepare_merge(local, "me", other, is_configured=True) is None
+
+
+def test_store_from_before_an_accepted_loss_counts_as_a_backup() -> None:
+    local = replace(roster(member("me", COMPLETE, sequence=9, generation=11), member("outsider")), is_used=True)
+    recreated = replace(roster(member("me", COMPLETE, sequence=5), member("a")), is_used=True, recreated_at=300)
+    prepared = prepare_merge(local, "me", recreated, is_configured=True)
+    assert prepared is not None
+    expected = recreated.with_member(member("me", FILLING, sequence=6, generation=11))
+    assert merge_peer_roster(prepared, "me", recreated) == (expected, True)
+
+
+def test_new_node_takes_the_placement_of_the_last_member_at_its_address() -> None:
+    me = member("me", endpoint="h:1", joined=20, generation=20)
+    first, last = member("first", endpoint="h:1"), member("last", endpoint="h:1", generation=15)
+    elsewhere = member("elsewhere", generation=19)
+    assert take_over_placement(roster(me, first, last, elsewhere), "me") == replace(me, placement_key="last")
+    assert take_over_placement(roster(me, replace(last, placement_key="first")), "me").placement_key == "first"
+    assert take_over_placement(roster(replace(me, placement_key="chosen"), last), "me").placement_key == "chosen"
+    assert take_over_placement(roster(me, replace(last, generation=20)), "me") == me
+
+
+def test_member_is_replaced_unless_it_has_run_since_its_successor_joined() -> None:
+    first = member("first")
+    second, third = (member(f"n{joined}", placement_key="first", joined=joined) for joined in (20, 30))
+    assert find_replaced_members(roster(first, second, member("other"))) == [first]
+    assert find_replaced_members(roster(second, third)) == [second]
+    assert find_replaced_members(roster(replace(first, generation=20), second)) == []
+
+
+@pytest.mark.parametrize(("is_owner", "state"), [(True, COMPLETE), (False, FILLING), (False, DRAINING)])
+def test_giving_a_partition_away_needs_all_owners_and_holders(*, is_owner: bool, state: PartitionState) -> None:
+    holders = [member(name, COMPLETE, is_leaving=True) for name in "abc"]
+    view = roster(member("me", state, is_leaving=not is_owner), member("owner"), *holders)
+    assert not needs_other_members(view, "me", 0, view.members)
+    for absent in ("owner", "a"):
+        assert needs_other_members(view, "me", 0, view.members.keys() - {absent})

@@ -110,3 +110,37 @@ def test_ledger_evicts_the_repair_that_was_joined_longest_ago(monkeypatch: pytes
     fenced = Watermarks().with_fence(100, ALL)
     results = [ledger.confirm(fenced, repair, confirmation, purge=False) for repair in (1, 2, 3)]
     assert [int(result.repaired.min()) for result in results] == [100, 0, 100]
+
+
+@pytest.mark.parametrize(
+    ("repaired", "purged", "expected"), [(20, 10, True), (21, 9, True), (19, 10, False), (20, 11, False)]
+)
+def test_session_accounts_for_a_replica_unless_it_has_purged_more_or_repaired_less(
+    repaired: int, purged: int, expected: bool
+) -> None:
+    replica, shared = repaired_as_of(repaired, purged), repaired_as_of(20, 10)
+    assert replica.is_within(shared, ALL) is expected
+    assert replica.is_within(shared, ~ALL)
+
+
+def test_range_is_confirmed_up_to_the_lowest_of_its_whole_buckets() -> None:
+    repaired = make_versions(b0=7, b1=9, b2=8)
+    watermarks = Watermarks(repaired, repaired, is_confirmed=np.arange(BUCKETS) < 2)
+    assert watermarks.get_confirmed_version(TokenRange(0, 2 << 56)) == 7
+    assert watermarks.get_confirmed_version(TokenRange(1, 2 << 56)) == 9
+    assert watermarks.get_confirmed_version(TokenRange(0, 3 << 56)) == 0, "bucket 2 was only found empty"
+    assert watermarks.get_confirmed_version(TokenRange(1, 5)) == 0
+
+
+def test_new_replica_is_not_made_stale_by_an_old_cutoff() -> None:
+    new = Watermarks().with_fence(100, ALL).with_empty(ALL)
+    assert (new.with_confirmed_repair(50, tombstones.uniform_versions(80), ALL).repaired == 80).all()
+    assert (new.without_future_fence(100, 50).repaired == 100).all()
+
+
+def test_confirmation_lets_no_stale_replica_purge() -> None:
+    ledger, stale = RepairLedger(), Watermarks(*map(tombstones.uniform_versions, (100, 20)))
+    ledger.join(1, ALL, 100)
+    after = ledger.confirm(stale, 1, Confirmation(FULL, 90, tombstones.uniform_versions(80)), purge=True)
+    assert not after.is_confirmed.any()
+    assert not after.purge_watermarks.any()
