@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import partial, wraps
 from unittest.mock import patch
 
 import grpc.aio
@@ -27,6 +27,7 @@ from antientropy import (
 from antientropy.core.diff.locator import Locator
 from antientropy.core.modes import Strategy
 from antientropy.testing.transport import MemoryPeerTransport, serve
+from gossiper.testing import run
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.fake_network import MemoryNetwork
 
@@ -186,6 +187,16 @@ async def grpc_cluster(*stores: Store, config: RepairConfig | None = None) -> As
             stack.push_async_callback(cluster._servers[node.endpoint].stop, None)
             await stack.enter_async_context(node.service)
         yield cluster
+
+
+def in_virtual_time(test: Callable[..., Coroutine[None, None, None]]) -> Callable[..., None]:
+    """Run an async test in virtual time, so that a busy machine cannot make its short timeouts expire."""
+
+    @wraps(test)
+    def run_test(**arguments: object) -> None:
+        run(test(**arguments))
+
+    return run_test
 
 
 async def wait_until(condition: Callable[[], bool], seconds: float = 10.0) -> None:

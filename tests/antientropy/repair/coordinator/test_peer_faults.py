@@ -15,6 +15,7 @@ import grpc
 import numpy as np
 import pytest
 from google.protobuf.message import Message
+from repair_cluster import in_virtual_time
 from repair_peers import (
     FULL,
     MessageFault,
@@ -110,6 +111,7 @@ PIECE = bytes(limits.PIECE_BYTES_MIN)
 @pytest.mark.parametrize("kind", [FaultKind.DROP, FaultKind.DELAY, FaultKind.REPEAT])
 @patch.object(limits, "CALL_ATTEMPTS_MAX", 30)
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_session_succeeds_despite_any_single_fault(
     peers: PeerNetwork, kind: FaultKind, method: str, is_request: bool
 ) -> None:
@@ -130,6 +132,7 @@ async def test_session_succeeds_despite_any_single_fault(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +149,7 @@ async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_interrupted_fetch_resumes_without_duplicate_rows(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +166,7 @@ async def test_interrupted_fetch_resumes_without_duplicate_rows(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_source_retries_push_to_target_within_one_send_call(peers: PeerNetwork) -> None:
     rows = sort_by_token([make_row(number) for number in range(50)])
     source, target = peers.add_node(rows, **SHORT_TIMEOUTS), peers.add_node()
@@ -256,6 +261,7 @@ async def test_out_of_order_compare_is_rejected(peers: PeerNetwork) -> None:
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_final_compare_can_be_retried_after_its_response_is_lost(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1), make_row(2)])
     client = peers.make_client(remote, **SHORT_TIMEOUTS)
@@ -344,6 +350,7 @@ async def test_retried_first_compare_opens_session_when_original_call_is_cancell
 
 @patch.object(limits, "CALL_ATTEMPTS_MAX", 10)
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_session_is_closed_even_if_its_opening_was_never_acknowledged(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote, **SHORT_TIMEOUTS)

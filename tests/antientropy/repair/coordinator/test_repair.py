@@ -27,6 +27,7 @@ from repair_cluster import (
     diverge,
     force_strategy,
     grpc_cluster,
+    in_virtual_time,
     join_messages,
     make_rows,
     memory_cluster,
@@ -172,6 +173,7 @@ def test_any_strategy_converges_with_concurrent_writes(seed: int, strategy: Stra
         asyncio.run(run())
 
 
+@in_virtual_time
 async def test_rows_are_rerouted_around_broken_link() -> None:
     stores = make_stores(3)
     stores[1].apply(make_rows(200, version=5))
@@ -582,10 +584,11 @@ async def test_invalid_repair_requests_are_rejected() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["Validate", "Compare", "Locate", "Fetch", "Push", "Send", "Measure"])
 @pytest.mark.parametrize("kind", [FaultKind.KILL, FaultKind.DROP])
+@in_virtual_time
 async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, kind: FaultKind) -> None:
     stores = make_stores(3)
     diverge(stores, 23, 200)
-    config = RepairConfig(rpc_timeout_seconds=0.5)  # A healthy replica must meet it even on a busy machine.
+    config = RepairConfig(rpc_timeout_seconds=0.5)
     async with memory_cluster(*stores, config=config) as cluster:
         lost_endpoint = cluster.ring.endpoints[2]
         is_lost = False
@@ -610,6 +613,7 @@ async def test_replica_lost_at_any_call_does_not_affect_the_others(method: str, 
 
 
 @pytest.mark.parametrize("seed", range(6))
+@in_virtual_time
 async def test_replicas_converge_despite_dropped_delayed_and_duplicated_messages(seed: int) -> None:
     rng = random.Random(seed)
     stores = make_stores(3, 500)

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from repair_cluster import in_virtual_time
 from repair_peers import (
     FULL,
     NOW,
@@ -133,6 +134,7 @@ async def test_node_rejects_other_coordinators_while_it_holds_lease(peers: PeerN
 
 
 @patch.object(limits, "LEASE_SECONDS", 0.05)
+@in_virtual_time
 async def test_unresponsive_coordinator_loses_lease_and_snapshot(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote)
