@@ -328,12 +328,15 @@ class Replica:
 
     def close(self) -> None:
         """Stop the worker thread and unsubscribe from the store, which stays open. This method is idempotent."""
-        self._closed = True
+        # Unsubscribe first. The listener of a closed replica would fail a write that has already been committed.
+        with self._index_lock:
+            self.store.subscribe(None)
+            self._closed = True
         self._worker.shutdown(cancel_futures=True)
         for undo_log in self._undo_logs:
             undo_log.close()
         with self._open_lock:
-            self.store.subscribe(None)
+            self.store.subscribe(None)  # A concurrent open() may have subscribed again.
 
     @property
     def is_ready(self) -> bool:

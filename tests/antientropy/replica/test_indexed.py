@@ -24,6 +24,7 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.tokens import TOKEN_MAX, node_range
 from antientropy.core.tombstones import find_expired
 from antientropy.errors import StoreClosedError
+from antientropy.limits import PENDING_CHANGES_MAX
 from antientropy.replica.indexed import Replica, ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
 from antientropy.stores.memory import MemoryReader
@@ -375,3 +376,30 @@ def test_closing_the_replica_aborts_its_scan() -> None:
             with pytest.raises(StoreClosedError):
                 open_future.result(10)
             close_future.result(10)
+
+
+def test_write_succeeds_while_closing_waits_for_a_rebuild(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, started, resume = MemoryRowStore(), threading.Event(), threading.Event()
+
+    def read_digests_slowly(*_: object) -> list[RowDigests]:
+        started.set()
+        assert resume.wait(20)
+        return []
+
+    def is_closing() -> bool:
+        try:
+            replica.open()
+        except StoreClosedError:
+            return True
+        return False
+
+    with Replica(store) as replica, ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(MemoryReader, "digests", read_digests_slowly)
+        replica.rebuild()
+        assert started.wait(20)
+        pool.submit(replica.close)
+        wait_until(is_closing)
+        try:
+            assert store.apply(Row(b"%d" % number, 1, b"") for number in range(PENDING_CHANGES_MAX))
+        finally:
+            resume.set()
