@@ -6,7 +6,7 @@ Register the service on the admin listener only.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -214,7 +214,9 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
             active_repairs = await self._service.active_repairs()
             targets = active_repairs if request.all else [_find_repair(request.repair_id, active_repairs)]
             for repair in targets:
-                await self._service.cancel(repair.repair_id)
+                # A repair that finishes while another is being cancelled must not keep the rest running.
+                with suppress(RepairRequestError):
+                    await self._service.cancel(repair.repair_id)
             finished_repairs_by_id = {repair.repair_id: repair for repair in await self._service.history()}
             cancelled_repairs = [finished_repairs_by_id.get(repair.repair_id, repair) for repair in targets]
             return pb.CancelRepairsResponse(cancelled=_encode_repairs(cancelled_repairs))
@@ -259,7 +261,9 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Returns:
             The current limit.
         """
-        return pb.GetThrottleResponse(throttle=pb.Throttle(bytes_per_second=self._service.throttle.bytes_per_second))
+        return pb.GetThrottleResponse(
+            throttle=pb.Throttle(bytes_per_second=self._service.throttle.bytes_per_second or 0)
+        )
 
     async def SetThrottle(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.SetThrottleRequest, context: Context
@@ -277,7 +281,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         async with _abort_on_error(context):
             if request.HasField("bytes_per_second"):
                 throttle.set_limit(request.bytes_per_second or None)
-            return pb.SetThrottleResponse(throttle=pb.Throttle(bytes_per_second=throttle.bytes_per_second))
+            return pb.SetThrottleResponse(throttle=pb.Throttle(bytes_per_second=throttle.bytes_per_second or 0))
 
     async def GetSchedule(  # noqa: N802 - the name is defined by the gRPC service
         self,

@@ -30,7 +30,7 @@ from antientropy.repair.models import (
     ScheduledRange,
     ScheduleStatus,
 )
-from antientropy.repair.rpc.throttle import Throttle, ThrottleStatus
+from antientropy.repair.rpc.throttle import Throttle
 
 if TYPE_CHECKING:
     from antientropy.repair.scheduler import RepairScheduler
@@ -112,18 +112,6 @@ def make_repair_info(
 
 
 @dataclass
-class FakeThrottle:
-    limits: ThrottleStatus = field(default_factory=lambda: ThrottleStatus(None))
-
-    def status(self) -> ThrottleStatus:
-        return self.limits
-
-    def set_limit(self, bytes_per_second: float | None) -> None:
-        Throttle(bytes_per_second)  # Rejects invalid limits, as the real throttle does.
-        self.limits = replace(self.limits, bytes_per_second=bytes_per_second)
-
-
-@dataclass
 class FakeScheduler:
     ranges: tuple[ScheduledRange, ...] = ()
     windows: tuple[str, ...] = ()
@@ -166,7 +154,7 @@ class FakeRepairService:
     should_block: bool = False
     """Whether the repair blocks after the last update. It completes once ``resume_event`` is set."""
     keyspaces: tuple[str, ...] = ("kv",)
-    throttle: FakeThrottle = field(default_factory=FakeThrottle)
+    throttle: Throttle = field(default_factory=Throttle)
     repairs: dict[str, RepairInfo] = field(default_factory=dict)
     summaries: tuple[RangeSummary, ...] = ()
     calls: list[tuple[object, ...]] = field(default_factory=list)

@@ -338,7 +338,7 @@ def test_undecodable_symbols_fall_back_to_another_strategy(strategy: Strategy, m
 def test_items_that_contradict_local_rows_are_discarded(forgery: str) -> None:
     """The search falls back to tree descent if forged symbols decode to items that contradict the local rows."""
     local, remote = (Replica(rows) for rows in make_diverged_rows(2_000, 5, 0.001))
-    forged = remote.sketch.copy()
+    forged = remote.sketch.copy_range(TokenRange.full())
     if forgery == "nonexistent local row":
         unknown_row = make_random_rows(1, 99)
         forged.apply_changes(unknown_row.tokens, unknown_row.versions, np.array([-1], np.int8))

@@ -19,7 +19,6 @@ from fake_repair import (
     STARTING,
     FakeRepairService,
     FakeScheduler,
-    FakeThrottle,
     make_repair_info,
     make_update,
     serve_repair_admin,
@@ -31,6 +30,7 @@ from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange
 from antientropy.errors import (
     RepairError,
+    RepairRequestError,
     RepairRunningError,
     ServiceStoppedError,
     StoreFullError,
@@ -38,7 +38,7 @@ from antientropy.errors import (
 )
 from antientropy.repair import admin
 from antientropy.repair.models import FlowPreview, RangeSummary, RepairState, RepairStatistics, ScheduledRange
-from antientropy.repair.rpc.throttle import ThrottleStatus
+from antientropy.repair.rpc.throttle import Throttle
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 
@@ -262,6 +262,18 @@ async def test_ambiguous_unknown_or_invalid_id_cancels_nothing(
     assert service.calls == []
 
 
+async def test_cancelling_all_repairs_continues_after_one_that_has_just_finished() -> None:
+    class RacingService(FakeRepairService):
+        async def cancel(self, repair_id: str) -> None:
+            await super().cancel(repair_id)
+            raise RepairRequestError(f"repair {repair_id} is not running on this node")
+
+    service = RacingService(repairs=make_service_with_repairs().repairs)
+    async with open_stub(service) as stub:
+        await stub.CancelRepairs(pb.CancelRepairsRequest(all=True), timeout=TIMEOUT_SECONDS)
+    assert await service.active_repairs() == []
+
+
 async def test_cancel_requires_exactly_one_of_repair_id_and_all() -> None:
     service = make_service_with_repairs()
     async with open_stub(service) as stub:
@@ -291,15 +303,15 @@ async def test_schedule_and_summary_reflect_a_recent_manual_repair() -> None:
 
 @pytest.mark.parametrize("limit", [-1, float("nan"), float("inf")])
 async def test_invalid_throttle_limit_is_rejected(limit: float) -> None:
-    before = ThrottleStatus(1.0)
-    service = FakeRepairService(throttle=FakeThrottle(before))
+    before = 1.0
+    service = FakeRepairService(throttle=Throttle(before))
     async with open_stub(service) as stub:
         code, details = await expect_rpc_error(
             stub.SetThrottle(pb.SetThrottleRequest(bytes_per_second=limit), timeout=TIMEOUT_SECONDS)
         )
     assert code is Code.INVALID_ARGUMENT
     assert "bytes_per_second" in details
-    assert service.throttle.limits is before
+    assert service.throttle.bytes_per_second == before
 
 
 async def test_schedule_calls_are_unimplemented_without_a_scheduler() -> None:

@@ -16,7 +16,6 @@ from fake_repair import (
     STREAMING,
     FakeRepairService,
     FakeScheduler,
-    FakeThrottle,
     make_repair_info,
     make_statistics,
     serve_repair_admin,
@@ -25,7 +24,7 @@ from fake_repair import (
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TOKEN_MAX, TokenRange, node_range
 from antientropy.repair.models import RangeSummary, RepairState, ScheduledRange
-from antientropy.repair.rpc.throttle import ThrottleStatus
+from antientropy.repair.rpc.throttle import Throttle
 from antientropy.v1 import admin_pb2 as pb
 from gossiper_tools.nodetool import repair_report
 from gossiper_tools.nodetool.repair_report import format_duration, format_percent, format_range, format_rough_duration
@@ -321,8 +320,8 @@ async def test_summary_shows_the_least_recently_repaired_of_many_ranges(run: Run
 
 
 async def test_throttle_is_shown(run: Run) -> None:
-    limit = ThrottleStatus(16 * 2**20)
-    async with serve_repair_admin(FakeRepairService(throttle=FakeThrottle(limit))) as port:
+    limit = 16 * 2**20
+    async with serve_repair_admin(FakeRepairService(throttle=Throttle(limit))) as port:
         result = await run(port, "throttle")
         json_result = await run(port, "throttle", "--output", "json")
     async with serve_repair_admin(FakeRepairService()) as port:
@@ -346,11 +345,11 @@ async def test_throttle_is_shown(run: Run) -> None:
     ],
 )
 async def test_throttle_is_set(run: Run, size: str, limit: float | None) -> None:
-    throttle = FakeThrottle(ThrottleStatus(5))
+    throttle = Throttle(5)
     async with serve_repair_admin(FakeRepairService(throttle=throttle)) as port:
         result = await run(port, "throttle", "--bytes-per-second", size)
     assert result.status == 0
-    assert throttle.limits.bytes_per_second == limit
+    assert throttle.bytes_per_second == limit
 
 
 # --- schedule
