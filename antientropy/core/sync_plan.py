@@ -48,7 +48,6 @@ class RowStates:
     def matches(self, other: RowStates) -> NDArray[np.bool_]:
         """Return a mask of the tokens where both replicas have the same row, or neither has one."""
         is_equal: NDArray[np.bool_] = (self.digests == other.digests).all(axis=1)
-        is_equal |= ~(_has_digest(self) & _has_digest(other))  # An unknown digest matches any digest.
         is_equal &= (self.present == other.present) & (self.versions == other.versions)
         return is_equal
 
@@ -57,7 +56,6 @@ class RowStates:
         high, low = self.digests[:, 0], self.digests[:, 1]
         other_high, other_low = other.digests[:, 0], other.digests[:, 1]
         digest_greater = (high > other_high) | ((high == other_high) & (low > other_low))
-        digest_greater &= _has_digest(other)  # Equal versions tie if a digest is unknown.
         is_greater = (self.versions > other.versions) | ((self.versions == other.versions) & digest_greater)
         wins: NDArray[np.bool_] = self.present & (~other.present | is_greater)
         return wins
@@ -119,8 +117,8 @@ class Difference:
         common_tokens, earlier_indices, later_indices = np.intersect1d(
             self.tokens, later.tokens, assume_unique=True, return_indices=True
         )
-        is_unchanged = self.local.take(earlier_indices).matches(later.local.take(later_indices))
-        is_unchanged &= self.remote.take(earlier_indices).matches(later.remote.take(later_indices))
+        is_unchanged = _matches(self.local.take(earlier_indices), later.local.take(later_indices))
+        is_unchanged &= _matches(self.remote.take(earlier_indices), later.remote.take(later_indices))
         return common_tokens[is_unchanged]
 
     @classmethod
@@ -252,7 +250,7 @@ class RepairPlan:
         is_delivered = np.logical_and.reduce((~self.lacks | (self.sources >= 0))[targets][:, own])
         winners = self.winners.take(own)
         for states in later.replica_rows[targets]:
-            is_delivered &= ~winners.wins_over(states.take(other))
+            is_delivered &= ~_wins(winners, states.take(other))
         delivered_tokens: NDArray[np.uint64] = tokens[is_delivered]
         return delivered_tokens
 
@@ -267,7 +265,7 @@ class RepairPlan:
         older_states = [states.below(as_of) for states in self.replica_rows]
         required_rows = _select_winners(older_states)
         return all(
-            bool((~required_rows.present | (states.present & ~older.present) | older.matches(required_rows)).all())
+            bool((~required_rows.present | (states.present & ~older.present) | _matches(older, required_rows)).all())
             for states, older in zip(self.replica_rows, older_states, strict=True)
         )
 
@@ -320,7 +318,7 @@ def plan_repair(
         local.put(where, diff.remote) for diff, where in zip(non_colliding_diffs, positions, strict=True)
     ]
     winners = _select_winners(replicas)
-    lacks = np.array([~states.matches(winners) for states in replicas]).reshape(len(replicas), len(tokens))
+    lacks = np.array([~_matches(states, winners) for states in replicas]).reshape(len(replicas), len(tokens))
     conflicts = np.zeros(len(tokens), np.bool_)
     for states, lacks_winner in zip(replicas, lacks, strict=True):
         conflicts |= lacks_winner & states.present & (states.versions == winners.versions)
@@ -359,7 +357,7 @@ def _select_winners(replicas: Sequence[RowStates]) -> RowStates:
     """Return the winning row at each token."""
     winners = replicas[0]
     for states in replicas[1:]:
-        wins = states.wins_over(winners)
+        wins = _wins(states, winners)
         winners = winners.put(wins, states.take(wins))
     return winners
 
@@ -398,6 +396,24 @@ def _choose_sources(
 def _has_digest(states: RowStates) -> NDArray[np.bool_]:
     has_digest: NDArray[np.bool_] = (states.digests[:, 0] | states.digests[:, 1]) != 0
     return has_digest
+
+
+def _matches(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
+    """Compare like :meth:`RowStates.matches`, except that an unknown digest matches any digest."""
+    is_digest_unknown = ~(_has_digest(left) & _has_digest(right))
+    same_row = (left.present == right.present) & (left.versions == right.versions)
+    is_equal: NDArray[np.bool_] = np.where(
+        is_digest_unknown, same_row, same_row & (left.digests == right.digests).all(axis=1)
+    )
+    return is_equal
+
+
+def _wins(left: RowStates, right: RowStates) -> NDArray[np.bool_]:
+    """Compare like :meth:`RowStates.wins_over`, except that equal versions tie if a digest is unknown."""
+    is_tie = (
+        left.present & right.present & (left.versions == right.versions) & ~(_has_digest(left) & _has_digest(right))
+    )
+    return np.where(is_tie, False, left.wins_over(right))
 
 
 def _merge_states(left: RowStates, right: RowStates) -> RowStates:
