@@ -144,3 +144,8 @@ def test_confirmation_lets_no_stale_replica_purge() -> None:
     after = ledger.confirm(stale, 1, Confirmation(FULL, 90, tombstones.uniform_versions(80)), purge=True)
     assert not after.is_confirmed.any()
     assert not after.purge_watermarks.any()
+
+
+def test_resetting_a_bucket_confirms_no_other() -> None:
+    watermarks = Watermarks(is_confirmed=np.arange(BUCKETS) < 2).with_empty(np.arange(BUCKETS) == 0)
+    assert np.flatnonzero(watermarks.is_confirmed).tolist() == [1]
