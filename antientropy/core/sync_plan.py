@@ -38,7 +38,7 @@ class RowStates:
     def at(cls, rows: RowDigests, tokens: NDArray[np.uint64]) -> RowStates:
         """Return the state of `rows` at each of the ascending `tokens`. No token may have more than one row."""
         if not len(rows):
-            return cls(np.zeros(len(tokens), np.bool_), np.zeros(len(tokens), np.uint64), _zero_digests(len(tokens)))
+            return _empty_states(len(tokens))
         where = np.minimum(np.searchsorted(rows.tokens, tokens), len(rows) - 1)
         present = rows.tokens[where] == tokens
         versions = np.where(present, rows.versions[where], np.uint64(0))
@@ -159,10 +159,6 @@ def _rows_at(rows: RowDigests, token: int) -> list[tuple[int, int, int]]:
     return sorted(zip(rows.versions[span].tolist(), *rows.digests[span].T.tolist(), strict=True))
 
 
-def _zero_digests(count: int) -> NDArray[np.uint64]:
-    return np.zeros((count, 2), np.uint64)
-
-
 def _concatenate_states(parts: Sequence[RowStates]) -> RowStates:
     return RowStates(
         np.concatenate([part.present for part in parts]),
@@ -204,15 +200,6 @@ class RepairPlan:
     """
     conflicting: NDArray[np.bool_]
     """Whether any replica has a row with the winner's version but different content. Shape (m,)."""
-
-    def __len__(self) -> int:
-        """Return the number of differing tokens, including colliding ones."""
-        return len(self.tokens) + len(self.colliding_tokens)
-
-    @property
-    def local(self) -> RowStates:
-        """The rows of the coordinator's snapshot at the differing tokens."""
-        return self.replica_rows[0]
 
     @property
     def colliding_tokens(self) -> NDArray[np.uint64]:
@@ -276,10 +263,7 @@ class RepairPlan:
         if len(self.colliding_tokens):
             return False
         older_states = [states.below(as_of) for states in self.replica_rows]
-        required_rows = _empty_states(len(self.tokens))
-        for states in older_states:
-            wins = _wins(states, required_rows)
-            required_rows = required_rows.put(wins, states.take(wins))
+        required_rows = _select_winners(older_states)
         return all(
             bool((~required_rows.present | (states.present & ~older.present) | _matches(older, required_rows)).all())
             for states, older in zip(self.replica_rows, older_states, strict=True)
@@ -333,10 +317,7 @@ def plan_repair(
     replicas = [local] + [
         local.put(where, diff.remote) for diff, where in zip(non_colliding_diffs, positions, strict=True)
     ]
-    winners = local
-    for states in replicas:
-        wins = _wins(states, winners)
-        winners = winners.put(wins, states.take(wins))
+    winners = _select_winners(replicas)
     lacks = np.array([~_matches(states, winners) for states in replicas]).reshape(len(replicas), len(tokens))
     conflicts = np.zeros(len(tokens), np.bool_)
     for states, lacks_winner in zip(replicas, lacks, strict=True):
@@ -370,6 +351,15 @@ def plan_repair(
         (np.empty(0, np.uint64), *(diff.astype(np.uint64) for diff in colliding_by_peer)),
         conflicts,
     )
+
+
+def _select_winners(replicas: Sequence[RowStates]) -> RowStates:
+    """Return the winning row at each token."""
+    winners = replicas[0]
+    for states in replicas[1:]:
+        wins = _wins(states, winners)
+        winners = winners.put(wins, states.take(wins))
+    return winners
 
 
 def _mask_tokens(

@@ -57,7 +57,10 @@ class WatermarkStore:
         with self._lock:
             if as_of and not self.is_initialized:
                 before = self.read()
-                self.renew(as_of, ~before.is_confirmed & ((before.fence > 0) | (self._store.row_count == 0)))
+                buckets = ~before.is_confirmed
+                if self._store.row_count:
+                    buckets &= before.fence > 0
+                self.renew(as_of, buckets)
             self.is_initialized = True
 
     def renew(self, as_of: int, buckets: Buckets) -> None:
@@ -252,11 +255,6 @@ def check_not_in_future(version: int, config: RepairConfig, now: float) -> None:
         raise PeerMessageError("cannot record watermarks because version_at is not set; set it on every node")
     if version > config.version_at(now):
         raise PeerMessageError(f"version {version} is in the future on this node; check the clocks of both nodes")
-
-
-def initialize_watermarks(watermark_store: WatermarkStore, config: RepairConfig, now: float) -> None:
-    """Initialize the watermarks of a store as of ``now``, in seconds since the epoch, if versions are timestamps."""
-    watermark_store.initialize(compute_repair_version(config, now))
 
 
 def compute_repair_version(config: RepairConfig, started_at: float) -> int:

@@ -24,9 +24,9 @@ from typing import Final
 
 import numpy as np
 
-from antientropy.core.diff.by_sketch import Items, Nodes, SketchSearch
+from antientropy.core.diff.by_sketch import FinishedNodes, Items, Nodes, SketchSearch
 from antientropy.core.diff.by_tree import TreeSearch, handle_hashes_request
-from antientropy.core.diff.messages import LocateReply, LocateRequest, RowsReply
+from antientropy.core.diff.messages import LocateReply, LocateRequest
 from antientropy.core.index import SearchSnapshot, list_rows, node_symbols
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
@@ -61,8 +61,7 @@ def handle_request(request: LocateRequest, snapshot: SearchSnapshot) -> LocateRe
     if (hashes_request := request.hashes) is not None:
         hashes, leaves = handle_hashes_request(hashes_request, snapshot)
     if (rows_request := request.rows) is not None:
-        page = list_rows(snapshot, rows_request.bits, rows_request.nodes, rows_request.token)
-        rows = RowsReply(page.rows, page.last)
+        rows = list_rows(snapshot, rows_request.bits, rows_request.nodes, rows_request.token)
     return LocateReply(symbols, hashes, leaves, rows)
 
 
@@ -92,7 +91,7 @@ class Locator:
         Args:
             snapshot: The local rows. They are read throughout the search.
             remote_count: The number of rows that the peer has in the range, according to its root.
-            strategy: The search strategy. Only tests and benchmarks choose another one than ``AUTO``.
+            strategy: The search strategy. Only tests choose another one than ``AUTO``.
             with_digests: Whether to descend the tree and compare digests, which also finds rows with equal versions and
                 different content. If False, such rows are found only when nothing else explains why the roots differ.
             salt: A random salt for the tree hashes. Use a different one for each session.
@@ -161,8 +160,7 @@ class Locator:
         if request.symbols is not None and self._sketch is not None:
             if reply.symbols is None or len(reply.symbols) != len(request.symbols):
                 raise PeerMessageError(f"the Locate reply lacks the {len(request.symbols)} requested symbols")
-            self._sketch.feed(reply.symbols)
-            self._collect_sketch_results(self._sketch)
+            self._collect_sketch_results(self._sketch.feed(reply.symbols))
         self._fall_back_to_digests()
 
     @property
@@ -196,11 +194,6 @@ class Locator:
         counts.update(self._tree.rows_by_strategy)
         return {strategy: count for strategy, count in counts.items() if count}
 
-    @property
-    def has_inconsistent_tree(self) -> bool:
-        """Whether the trees differ even though the rows are equal, in which case one tree must be rebuilt."""
-        return bool(self._tree.inconsistent_nodes)
-
     def _fall_back_to_digests(self) -> None:
         """Start a digest comparison if the search found nothing, because equal versions can hide different content."""
         is_sketch_active = self._sketch is not None and not self._sketch.is_finished
@@ -211,15 +204,14 @@ class Locator:
             self.has_compared_digests = True
             self._tree.descend(0, np.zeros(1, np.int64), with_digests=True)
 
-    def _collect_sketch_results(self, sketch: SketchSearch) -> None:
+    def _collect_sketch_results(self, finished: FinishedNodes) -> None:
         """Collect the items that the sketches decoded, and pass the remaining nodes to the tree search."""
-        for nodes, items in sketch.results:
+        for nodes, items in finished.decoded:
             self._accept_items(nodes, items)
-        for nodes in sketch.nodes_to_list:
+        for nodes in finished.to_list:
             self._tree.list_nodes(nodes.bits, nodes.nodes)
-        for nodes in sketch.failed_nodes:
+        for nodes in finished.failed:
             self._tree.descend(nodes.bits, nodes.nodes)
-        sketch.results, sketch.nodes_to_list, sketch.failed_nodes = [], [], []
 
     def _accept_items(self, nodes: Nodes, items: Items) -> None:
         """Validate decoded items against the local rows, and fall back to a tree descent for nodes that fail.
@@ -231,8 +223,7 @@ class Locator:
         local_rows = self._read_local_rows(nodes, np.unique(items.tokens))
         local_hashes, _ = hashes(local_rows.tokens, local_rows.versions, 0)
         item_hashes, _ = hashes(items.tokens, items.versions, 0)
-        token_range = self._snapshot.token_range
-        is_outside = (items.tokens < np.uint64(token_range.first)) | (items.tokens > np.uint64(token_range.last))
+        is_outside = ~self._snapshot.token_range.contains_each(items.tokens)
         is_invalid = (np.isin(item_hashes, local_hashes) != (items.signs > 0)) | is_outside
         if bool(is_invalid.any()):
             invalid_nodes = np.unique(nodes_for_tokens(items.tokens[is_invalid], nodes.bits))

@@ -38,16 +38,16 @@ from antientropy.core.rows import RowSums
 from antientropy.core.skipped_rows import SkippedRows
 from antientropy.core.sync_plan import RepairPlan
 from antientropy.core.tokens import TOKEN_MAX, TokenRange
-from antientropy.errors import PeerError, PeerMessageError, RangeLeasedError, SessionLostError, StaleReplicaError
+from antientropy.errors import PeerError, RangeLeasedError, SessionLostError, StaleReplicaError
 from antientropy.limits import DIFFERENCE_ROWS_MAX, ROWS_PER_MEASURE_MAX
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.index_build import rebuild_index
 from antientropy.repair.coordinator.progress import REPORT_INTERVAL_SECONDS, RepairProgress
-from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_concurrently
+from antientropy.repair.coordinator.streaming import SkipReport, SyncTask, run_concurrently, try_step
 from antientropy.repair.models import RepairState
 from antientropy.repair.participant.sessions import new_session_id
-from antientropy.repair.rpc.client import PeerClient
-from antientropy.repair.rpc.codec import CompareResult, OpenSession, RejectionKind
+from antientropy.repair.rpc.client import PeerClient, translate_errors
+from antientropy.repair.rpc.codec import CompareResult, RejectionKind
 from antientropy.replica.indexed import ReplicaSnapshot, close_in_thread, open_in_thread
 from antientropy.replica.row_io import read_rows
 from antientropy.replica.watermarks import check_not_in_future, find_stale_error
@@ -266,28 +266,26 @@ class RepairSession:
         """The versions below which tombstones are left out, or None for a forced repair, which includes all."""
         return None if self._context.options.force else self._shared_watermarks.purge_watermarks
 
-    async def _send_compare(self, client: PeerClient, epoch: int, open_session: OpenSession) -> CompareResult:
+    async def _send_compare(self, client: PeerClient, epoch: int, *, keep_open: bool) -> CompareResult:
         """Compare the roots with one peer, and record the watermarks that it reports."""
         context = self._context
         result = await client.compare(
             self._root,
             self._shared_watermarks,
             epoch=epoch,
-            open_session=open_session,
+            keep_open=keep_open,
             forced=context.options.force,
             preview=context.options.mode is RepairMode.PREVIEW,
         )
         _check_not_leased(client.endpoint, result)
         if result.watermarks is not None:
-            try:
+            with translate_errors(client.endpoint):
                 check_not_in_future(int(result.watermarks.purge_watermarks.max()), context.config, context.clock())
-            except PeerMessageError as error:
-                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
             self._peer_watermarks[client.endpoint] = result.watermarks
         return result
 
     async def _compare_with_peer(self, client: PeerClient) -> None:
-        result = await self._send_compare(client, self._epoch, OpenSession.IF_UNEQUAL)
+        result = await self._send_compare(client, self._epoch, keep_open=False)
         if self._reject_if_stale(client.endpoint):
             return
         rejection = result.rejection
@@ -374,10 +372,8 @@ class RepairSession:
             raise RuntimeError("the roots must be compared before the search for differences")
 
         async def locate(client: PeerClient) -> None:
-            try:
+            with translate_errors(client.endpoint):
                 result = await self._diff_with_peer(client, snapshot, with_digests=with_digests)
-            except PeerMessageError as error:
-                raise PeerError(client.endpoint, f"violated the protocol: {error}") from error
             self._state_machine.record_diff(client.endpoint, result)
             self._progress.report_detail(
                 f"Endpoints {context.local_endpoint} and {client.endpoint} have {len(result.difference)} rows "
@@ -399,7 +395,6 @@ class RepairSession:
                 rows_max=self._pass_rows_max,
             )
 
-        # The searches of all peers share the snapshot. The executor has one thread, so they never use it concurrently.
         locator = await context.run_in_thread(create_locator)
         while True:
             request = await context.run_in_thread(locator.next_request)
@@ -487,7 +482,7 @@ class RepairSession:
 
     async def _open_session(self, client: PeerClient) -> None:
         """Open a session on a peer that has none because it is in sync with this node, so that it can receive rows."""
-        result = await self._send_compare(client, self._context.replica.epoch, OpenSession.ALWAYS)
+        result = await self._send_compare(client, self._context.replica.epoch, keep_open=True)
         if result.watermarks is not None:
             raise SessionLostError(client.endpoint, "keeps changing its watermarks")
         if result.rejection is not None:
@@ -501,12 +496,7 @@ class RepairSession:
         """Run ``step`` for all ``peers`` concurrently. Peer errors are recorded in the state machine, not raised."""
 
         async def run_step(client: PeerClient) -> None:
-            try:
-                await step(client)
-            except SessionLostError as error:
-                self._state_machine.retry_peer(client.endpoint, error.detail)
-            except PeerError as error:
-                self._state_machine.mark_failed(client.endpoint, error.detail)
+            await try_step(self._state_machine, client, step(client))
 
         await run_concurrently(run_step(self._clients[endpoint]) for endpoint in peers)
 

@@ -25,10 +25,11 @@ from antientropy.config import RepairConfig
 from antientropy.core.tokens import BUCKET_LEVEL, TokenRange, node_range, node_span
 from antientropy.limits import FINISHED_SESSIONS_MAX, LEASE_AGE_SECONDS_MAX
 from antientropy.repair.membership import Membership, find_overlapping, is_covered
+from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import ThrottleFunction
 from antientropy.repair.rpc.transport import CallError, PeerTransport
 from antientropy.replica.indexed import Replica, ReplicaSnapshot, close_in_thread
-from antientropy.replica.watermarks import WatermarkStore, initialize_watermarks
+from antientropy.replica.watermarks import WatermarkStore, compute_repair_version
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import get_logger
 
@@ -248,6 +249,16 @@ class SessionRegistry:
             raise make_shutdown_error()
         return await asyncio.get_running_loop().run_in_executor(self.executor, function, *arguments)
 
+    def resolve_keyspace(self, keyspace: str) -> str:
+        """Return the keyspace that a request names, after validating it.
+
+        Raises:
+            CallError: This node does not serve the keyspace.
+        """
+        if codec.check_keyspace(keyspace) not in self.replicas:
+            raise CallError(grpc.StatusCode.NOT_FOUND, f"keyspace {keyspace!r} is not served by this node")
+        return keyspace
+
     def holds_range(self, keyspace: str, token_range: TokenRange, endpoint: str = "") -> bool:
         """Return whether all of ``token_range`` is replicated by this node and by ``endpoint``, if one is given."""
         local_ranges = [
@@ -264,7 +275,8 @@ class SessionRegistry:
     async def initialize_watermarks(self, keyspace: str) -> None:
         """Initialize the watermarks, because a new store would look stale to a peer that calls before the start."""
         if not self.watermarks[keyspace].is_initialized:
-            await self.run_in_thread(initialize_watermarks, self.watermarks[keyspace], self.config, self.clock())
+            as_of = compute_repair_version(self.config, self.clock())
+            await self.run_in_thread(self.watermarks[keyspace].initialize, as_of)
 
     # --- sessions ---
 

@@ -40,7 +40,8 @@ from antientropy.v1 import repair_pb2 as pb
 
 #: A marker that replaces the header byte of a packed column when one version applies to all buckets.
 _UNIFORM_VERSION_MARKER: Final = 255
-#: The tombstone modes of a chunk. Mode 0 means that no row is a tombstone.
+#: The tombstone modes of a chunk, which state how many of its rows are tombstones.
+_TOMBSTONE_MODE_NONE: Final = 0
 _TOMBSTONE_MODE_ALL: Final = 1
 _TOMBSTONE_MODE_SOME: Final = 2
 #: The number of hash function versions that can be encoded together with the epoch in one integer.
@@ -288,9 +289,12 @@ def encode_batch(batch: RowBatch) -> Iterator[EncodedChunk]:
 def _encode_chunk(batch: RowBatch) -> EncodedChunk:
     count, headers = len(batch), batch.headers
     tombstone_flags = headers.tombstones
-    tombstone_mode = (
-        _TOMBSTONE_MODE_SOME if tombstone_flags.any() and not tombstone_flags.all() else int(tombstone_flags[0])
-    )
+    if tombstone_flags.all():
+        tombstone_mode = _TOMBSTONE_MODE_ALL
+    elif tombstone_flags.any():
+        tombstone_mode = _TOMBSTONE_MODE_SOME
+    else:
+        tombstone_mode = _TOMBSTONE_MODE_NONE
     columns = (
         varint(count << 2 | tombstone_mode),
         pack_column(np.fromiter(map(len, batch.keys), np.uint64, count)),
@@ -341,9 +345,8 @@ def decode_batch(message: pb.RowColumns, token_range: TokenRange) -> RowBatch:
     # Check the individual lengths first, because a sum of huge lengths could overflow to the expected size.
     content = message.content
     content_bytes = len(content)
-    if max(int(key_lengths.max()), int(value_lengths.max())) > content_bytes or content_bytes != int(
-        key_lengths.sum() + value_lengths.sum()
-    ):
+    longest_bytes = max(int(key_lengths.max()), int(value_lengths.max()))
+    if longest_bytes > content_bytes or int(key_lengths.sum() + value_lengths.sum()) != content_bytes:
         raise PeerMessageError(
             f"invalid chunk: the key and value lengths do not add up to its {content_bytes} content bytes"
         )
@@ -393,14 +396,14 @@ def decode_skipped(message: pb.SkippedRows, transfer_tokens: Collection[int]) ->
     return SkippedRows(tokens, [SkippedRow(row.token, row.key, row.reason) for row in message.listed])
 
 
-def encode_sums(sums: RowSums, skipped: SkippedRows | None = None) -> pb.MeasureResponse:
+def encode_sums(sums: RowSums, skipped: SkippedRows) -> pb.MeasureResponse:
     """Encode row totals as a Measure response."""
     return pb.MeasureResponse(
         rows=sums.rows,
         row_bytes=sums.row_bytes,
         tombstones=sums.tombstones,
         first_keys=sums.first_keys,
-        skipped=None if skipped is None else encode_skipped(skipped),
+        skipped=encode_skipped(skipped),
     )
 
 
@@ -454,17 +457,6 @@ def _check_lengths(
         )
     if value_lengths[tombstone_flags].any():
         raise PeerMessageError("invalid tombstone: expected an empty value")
-
-
-class OpenSession(Enum):
-    """The condition under which a comparison leaves the session open on the peer."""
-
-    NEVER = pb.CompareRequest.OPEN_NONE
-    """Compare the roots and close any open session, even if they differ."""
-    IF_UNEQUAL = pb.CompareRequest.OPEN_IF_UNEQUAL
-    """Open or renew the session if the roots differ, and close it if they are equal."""
-    ALWAYS = pb.CompareRequest.OPEN_ALWAYS
-    """Open the session even if the roots are equal, so that the peer can receive rows from other replicas."""
 
 
 class RejectionKind(Enum):
@@ -533,8 +525,6 @@ class TransferResult:
     rows_sent: int
     rows_applied: int
     """The number of rows that superseded what the receiver had stored."""
-    row_bytes: int = 0
-    """The total size of the keys and values."""
     unstored: SkippedRows = field(default_factory=SkippedRows)
     """The rows that were sent, but that the receiver could not store."""
     unsent: SkippedRows = field(default_factory=SkippedRows)

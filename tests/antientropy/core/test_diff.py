@@ -16,8 +16,8 @@ from repair_peers import tokens_to_fetch, tokens_to_push
 from antientropy.core import index
 from antientropy.core.diff import by_sketch, by_tree
 from antientropy.core.diff.locator import LocateReply, LocateRequest, Locator, handle_request
-from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsReply, RowsRequest, SymbolsRequest
-from antientropy.core.index import list_rows
+from antientropy.core.diff.messages import HashesReply, HashesRequest, RowsRequest, SymbolsRequest
+from antientropy.core.index import Page, list_rows
 from antientropy.core.merkle import HashTree
 from antientropy.core.modes import Strategy
 from antientropy.core.rows import RowDigests
@@ -46,7 +46,8 @@ class Replica:
         self.tree = tree.copy_range(self.token_range)
         self.tree.trim(self.token_range, self.read(tree.edges(self.token_range)))
         bank = SketchBank.build(self.all_rows, self.epoch)
-        self.sketch = bank.restrict_to(self.token_range, self.read(bank.edges(self.token_range)))
+        self.sketch = bank.copy_range(self.token_range)
+        self.sketch.trim(self.token_range, self.read(bank.edges(self.token_range)))
 
     def read(self, ranges: Sequence[TokenRange]) -> RowDigests:
         return RowDigests.concatenate([*self.digests(ranges)])
@@ -94,7 +95,7 @@ def search(local: Replica, remote: Replica, strategy: Strategy = Strategy.AUTO, 
     locator = Locator(local, remote_count=remote.tree.root.count, strategy=strategy, salt=77, rows_max=rows_max)
     while (request := locator.next_request()) is not None:
         decoded_request = LocateRequest.decode(request.encode())
-        assert request.nbytes == len(decoded_request.encode())
+        assert request.encode() == decoded_request.encode()
         reply = handle_request(decoded_request, remote)
         locator.feed(LocateReply.decode(reply.encode(decoded_request), request))
     return locator
@@ -112,7 +113,6 @@ def assert_matches_brute_force(local: Replica, remote: Replica, locator: Locator
     assert diff.local.versions.tolist() == expected.local.versions.tolist()
     assert diff.local.digests.tolist() == expected.local.digests.tolist()
     assert diff.remote.versions.tolist() == expected.remote.versions.tolist()
-    assert not locator.has_inconsistent_tree
     assert locator.complete_to == TOKEN_MAX
     assert sum(locator.rows_by_strategy.values()) == len(expected)
 
@@ -253,7 +253,6 @@ def test_repeated_passes_converge(
             if local.tree.root == remote.tree.root:
                 break
             locator = search(local, remote, strategy, rows_max=rows_max)
-            assert not locator.has_inconsistent_tree
             diff = locator.difference
             assert len(diff)
             local_rows, remote_rows = apply_difference(local.all_rows, remote.all_rows, diff)
@@ -302,13 +301,13 @@ def test_cheapest_strategy_in_bytes_is_chosen() -> None:
     assert Strategy.ROWS in search(Replica(rows), Replica(rows_with_gap)).rows_by_strategy
 
 
-def test_inconsistent_tree_is_detected() -> None:
+def test_inconsistent_tree_ends_in_a_complete_search_without_differences() -> None:
     rows = make_random_rows(1_000, 1)
     local, remote = Replica(rows), Replica(rows)
     remote.tree = HashTree.build(update_rows(rows, slice(4, 5), 0))
     for strategy in STRATEGIES:
         locator = search(local, remote, strategy)
-        assert locator.has_inconsistent_tree
+        assert locator.complete_to == TOKEN_MAX
         assert not len(locator.difference)
 
 
@@ -339,7 +338,7 @@ def test_undecodable_symbols_fall_back_to_another_strategy(strategy: Strategy, m
 def test_items_that_contradict_local_rows_are_discarded(forgery: str) -> None:
     """The search falls back to tree descent if forged symbols decode to items that contradict the local rows."""
     local, remote = (Replica(rows) for rows in make_diverged_rows(2_000, 5, 0.001))
-    forged = remote.sketch.copy()
+    forged = remote.sketch.copy_range(TokenRange.full())
     if forgery == "nonexistent local row":
         unknown_row = make_random_rows(1, 99)
         forged.apply_changes(unknown_row.tokens, unknown_row.versions, np.array([-1], np.int8))
@@ -381,10 +380,10 @@ def test_search_terminates_if_hashes_always_differ() -> None:
             rows_per_reply = list_rows(remote, 4 * level, request.hashes.nodes, 0)
             reply = LocateReply(
                 hashes=HashesReply(3, np.full(count, 0xFFFF, np.uint16), hashes),
-                leaves=None if level < 2 else RowsReply(rows_per_reply.rows, rows_per_reply.last),
+                leaves=None if level < 2 else rows_per_reply,
             )
         locator.feed(reply)
-    assert locator.has_inconsistent_tree
+    assert locator.complete_to == TOKEN_MAX
     assert not len(locator.difference)
 
 
@@ -433,7 +432,7 @@ def test_unrequested_or_unordered_rows_are_rejected(tokens: list[int], last: int
     count = len(tokens)
     rows = RowDigests(np.array(tokens, np.uint64), np.zeros(count, np.uint64), np.zeros((count, 2), np.uint64))
     with pytest.raises(PeerMessageError, match=match):
-        tree_search.feed_rows(RowsReply(rows, last))
+        tree_search.feed_rows(Page(rows, last))
 
 
 REQUESTS = [

@@ -15,6 +15,7 @@ import grpc
 import numpy as np
 import pytest
 from google.protobuf.message import Message
+from repair_cluster import in_virtual_time
 from repair_peers import (
     FULL,
     MessageFault,
@@ -39,7 +40,6 @@ from antientropy.core.skipped_rows import SkippedRows
 from antientropy.errors import PeerError, SessionLostError, StoreClosedError
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, compute_retry_delay
-from antientropy.repair.rpc.codec import OpenSession
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import ReplicaSnapshot
 from antientropy.replica.row_io import read_rows
@@ -111,6 +111,7 @@ PIECE = bytes(limits.PIECE_BYTES_MIN)
 @pytest.mark.parametrize("kind", [FaultKind.DROP, FaultKind.DELAY, FaultKind.REPEAT])
 @patch.object(limits, "CALL_ATTEMPTS_MAX", 30)
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_session_succeeds_despite_any_single_fault(
     peers: PeerNetwork, kind: FaultKind, method: str, is_request: bool
 ) -> None:
@@ -131,6 +132,7 @@ async def test_session_succeeds_despite_any_single_fault(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +149,7 @@ async def test_push_is_retried_while_it_makes_progress_and_counts_rows_once(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_interrupted_fetch_resumes_without_duplicate_rows(
     peers: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,13 +166,14 @@ async def test_interrupted_fetch_resumes_without_duplicate_rows(
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_source_retries_push_to_target_within_one_send_call(peers: PeerNetwork) -> None:
     rows = sort_by_token([make_row(number) for number in range(50)])
     source, target = peers.add_node(rows, **SHORT_TIMEOUTS), peers.add_node()
     session = peers.new_session_id()
     client, target_client = peers.make_client(source, session=session), peers.make_client(target, session=session)
     await client.compare(EMPTY_ROOT)
-    await target_client.compare(EMPTY_ROOT, open_session=OpenSession.ALWAYS)
+    await target_client.compare(EMPTY_ROOT, keep_open=True)
     peers.network.faults = MessageFault(FaultKind.DROP, "Push", is_request=False)
     result = await client.send_rows(target.endpoint, collect_tokens(rows))
     assert result.rows_sent == 50
@@ -183,7 +187,7 @@ async def test_closing_session_cancels_its_transfer(peers: PeerNetwork) -> None:
         peers.make_client(node, session=session) for session in [peers.new_session_id()] for node in (source, target)
     )
     await client.compare(EMPTY_ROOT)
-    await target_client.compare(EMPTY_ROOT, open_session=OpenSession.ALWAYS)
+    await target_client.compare(EMPTY_ROOT, keep_open=True)
     peers.network.faults = MessageFault(FaultKind.DROP, "Push", times=100)
     send_task = asyncio.ensure_future(client.send_rows(target.endpoint, collect_tokens(rows)))
     message_counts = peers.network.messages
@@ -257,6 +261,7 @@ async def test_out_of_order_compare_is_rejected(peers: PeerNetwork) -> None:
 
 
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_final_compare_can_be_retried_after_its_response_is_lost(peers: PeerNetwork) -> None:
     local, remote = peers.add_node([make_row(1)]), peers.add_node([make_row(1), make_row(2)])
     client = peers.make_client(remote, **SHORT_TIMEOUTS)
@@ -345,6 +350,7 @@ async def test_retried_first_compare_opens_session_when_original_call_is_cancell
 
 @patch.object(limits, "CALL_ATTEMPTS_MAX", 10)
 @patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 0.2)
+@in_virtual_time
 async def test_session_is_closed_even_if_its_opening_was_never_acknowledged(peers: PeerNetwork) -> None:
     remote = peers.add_node([make_row(1)])
     client = peers.make_client(remote, **SHORT_TIMEOUTS)
