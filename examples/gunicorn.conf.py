@@ -3,6 +3,8 @@
 import importlib
 from typing import Any
 
+timeout = 90  # Each start() can take up to 30 seconds if another host does not reply.
+
 
 def post_worker_init(worker: Any) -> None:
     """Start the module's member `g` and its map `flags`. This runs after the last fork, with or without --preload."""
