@@ -7,7 +7,6 @@ import re
 import runpy
 import shlex
 import signal
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -24,7 +23,7 @@ import pytest
 from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
 from job_drill import JobDrill, replace_job
-from pages import assert_output_matches, find_code_blocks, find_example, parse_session
+from pages import assert_output_matches, find_code_blocks, find_example
 from sql_servers import find_program
 
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper, Run
@@ -194,12 +193,12 @@ def drill(tmp_path: Path) -> Iterator[JobDrill]:
 
 
 def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: Project, shop: Shop) -> None:
-    first_output, second_output, _, _ = find_code_blocks(PAGE, "text")
+    output, _ = find_code_blocks(PAGE, "text")
     source = find_example(PAGE, "Celery(").replace("redis://127.0.0.1:6390", redis_url)
     project.save("tasks.py", source)
     first = project.start("first", *find_command("first@"))
     shop.wait_for_workers(2)
-    _, token = project.wait_for_runs(first, first_output)
+    _, token = project.wait_for_runs(first, output)
 
     # The second worker uses the variant that sends the job through the queue, to its only process.
     variant = re.sub(r"cron=.*\)", "interval_seconds=5)", find_example(PAGE, "report.delay"))
@@ -207,20 +206,15 @@ def test_celery_guide_survives_a_shutdown_and_a_crash(redis_url: str, project: P
     second = project.start("second", *find_command("second@"), "--concurrency", "1")
     shop.wait_for_workers(3)
     assert "writes the report" not in second.log
-    project.save("who.py", find_example(PAGE, "as observer"))
-    who = project.start("who", "who")
-    assert who.process.wait(60) == 0
-    ((_, documented),) = parse_session(*find_code_blocks(PAGE, "console"))
-    assert_output_matches(f"...\n{documented}", who.log)
     first.process.send_signal(signal.SIGINT)
-    process_id, token = project.wait_for_runs(second, second_output, above_token=token)
+    process_id, token = project.wait_for_runs(second, output, above_token=token)
     # Celery exits if it loses a process during its startup. That is over, because it has now delivered tasks.
     os.kill(process_id, signal.SIGKILL)
-    project.wait_for_runs(second, second_output, above_token=token)
+    project.wait_for_runs(second, output, above_token=token)
 
 
 def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: Path) -> None:
-    _, _, first_output, second_output = find_code_blocks(PAGE, "text")
+    _, output = find_code_blocks(PAGE, "text")
     for arguments in (["-m", "django", *find_command("startproject")[1:]], find_command("migrate")[1:]):
         subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
     project.save("mysite/jobs.py", find_example(PAGE, "clearsessions"))
@@ -228,9 +222,9 @@ def test_django_guide_survives_a_crash(project: Project, shop: Shop, tmp_path: P
     options = ("--workers", "2", "--preload", "--bind", f"127.0.0.1:{shop.programs.port()}")
     server = project.start("gunicorn", *find_command("mysite.wsgi"), *options)
     shop.wait_for_workers(2)
-    process_id, token = project.wait_for_runs(server, first_output)
+    process_id, token = project.wait_for_runs(server, output)
     os.kill(process_id, signal.SIGKILL)
-    assert project.wait_for_runs(server, second_output, above_token=token)[0] != process_id
+    assert project.wait_for_runs(server, output, above_token=token)[0] != process_id
 
 
 def test_celery_job_survives_a_crash_a_reload_and_a_restart(redis_url: str, drill: JobDrill, tmp_path: Path) -> None:
@@ -247,29 +241,6 @@ def test_gunicorn_job_survives_a_crash_a_reload_and_a_restart(drill: JobDrill, t
     (config := tmp_path / "gunicorn.conf.py").write_text(find_example(PAGE, "post_worker_init"))
     options = ("--workers", "2", "--config", str(config), "--bind", f"127.0.0.1:{drill.programs.port()}")
     drill.run("-m", *find_command("mysite.wsgi"), *options)
-
-
-def test_environment_variables_join_two_hosts(monkeypatch: pytest.MonkeyPatch, eventually: Eventually) -> None:
-    with ExitStack() as exit_stack:
-        try:
-            socket.create_server(("127.0.0.2", 0)).close()
-        except OSError:
-            pytest.skip("this system has only one loopback address")
-        port = exit_stack.enter_context(reserve_port()).getsockname()[1]
-        members = []
-        for host in ("127.0.0.1", "127.0.0.2"):
-            for name in ("GOSSIPER_LISTEN", "GOSSIPER_SEEDS"):
-                value = find_command(name)[1].removeprefix(f"{name}=").replace("10.0.0.", "127.0.0.")
-                value = value.replace("7100-7119", f"{port}-{port + 1}")
-                monkeypatch.setenv(name, value.replace("127.0.0.1", host) if name == "GOSSIPER_LISTEN" else value)
-            members.append(Gossiper("shop", interval_seconds=INTERVAL_SECONDS, metadata={"role": "report"}))
-            exit_stack.enter_context(members[-1])
-
-        def has_one_leader() -> bool:
-            first, second = (member.leader("report") for member in members)
-            return first is not None and second is not None and first.token == second.token
-
-        eventually(has_one_leader)
 
 
 def test_celery_runs_one_job_and_invalidates_all_caches_while_recycling(

@@ -11,4 +11,3 @@ pytestmark = pytest.mark.slow
 def test_verification_steps_print_the_documented_output(open_page: OpenPage) -> None:
     guide = open_page("installation.md")
     guide.run("gossiper --version", exact=True)
-    guide.run("python check.py")

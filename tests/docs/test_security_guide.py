@@ -1,4 +1,4 @@
-"""Runs the commands and the program in docs/security.md, and compares their output."""
+"""Runs the commands in docs/security.md, and compares their output."""
 
 from __future__ import annotations
 
@@ -11,14 +11,12 @@ import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
-import grpc
 import pytest
 from page_runner import WAIT_SECONDS, OpenPage, PageRunner
 from pages import assert_output_matches, find_code_blocks
 
-from gossiper import AsyncGossiper, GossipConfig
+from gossiper import GossipConfig
 
 pytestmark = pytest.mark.slow
 
@@ -93,21 +91,3 @@ def test_client_certificate_works_until_it_is_denied(guide: PageRunner, eventual
 def test_role_mapping_is_valid() -> None:
     (settings,) = map(tomllib.loads, find_code_blocks(PAGE, "toml"))
     assert GossipConfig(cluster_name="shop", listen="127.0.0.1:0", tls=Path("tls"), **settings).tls_roles
-
-
-async def test_program_calls_a_service_over_tls() -> None:
-    transports = []
-
-    async def ping(request: bytes, context: Any) -> bytes:
-        transports.append(context.auth_context()["transport_security_type"])
-        return request
-
-    handler = grpc.method_handlers_generic_handler("shop.Shop", {"Ping": grpc.unary_unary_rpc_method_handler(ping)})
-    member = AsyncGossiper("shop", listen="127.0.0.1:0")
-    member.add_service(lambda server: server.add_generic_rpc_handlers([handler]))
-    namespace: dict[str, Any] = {}
-    (program,) = find_code_blocks(PAGE)
-    exec(program, namespace)
-    async with member:
-        await namespace["ping_all"](member)
-    assert transports == [[b"ssl"]]

@@ -16,10 +16,9 @@ import pytest
 from example_programs import Programs, request_json
 from job_drill import JobDrill, replace_job
 from page_runner import OpenPage, wait_for_output
-from pages import assert_output_matches, find_commands, find_example, find_files, find_sessions
+from pages import find_commands, find_example, find_files, find_sessions
 
-from gossiper import Gossiper, Run
-from peerkit.tls.secret import generate_secret
+from gossiper import Run
 
 pytestmark = pytest.mark.slow
 
@@ -123,32 +122,5 @@ def test_flask_workers_are_members(programs: Programs, tmp_path: Path) -> None:
     wait_for_members(8001, port)
 
 
-def test_children_of_multiprocessing_form_a_cluster(programs: Programs, tmp_path: Path) -> None:
-    parent = programs.start("pool", str(tmp_path / "pool.py"), PYTHONUNBUFFERED="")
-    assert parent.process.wait(60) == 0
-    assert "Traceback" not in parent.log
-    # gRPC logs an error when both children try the same port.
-    assert_output_matches(OUTPUTS["python pool.py"], "\n".join(re.findall(r"(?m)^127\..*", parent.log)))
-
-
-def test_agent_receives_the_event(open_page: OpenPage, eventually: Callable[..., None]) -> None:
-    guide = open_page(PAGE)
-    agent = guide.start("python agent.py")
-
-    def has_received_event() -> bool:
-        guide.run("deploy.py")  # An agent that is still starting misses the event.
-        return OUTPUTS["python agent.py"] in agent.output
-
-    eventually(has_received_event, "the agent has received the event")
-
-
-def test_variables_configure_a_member_for_several_machines(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    secret_file = tmp_path / "secret"
-    secret_file.write_text(generate_secret())
-    for line in find_commands(PAGE):
-        if line.startswith("export "):
-            monkeypatch.setenv(*line.removeprefix("export ").replace("/etc/shop/secret", str(secret_file)).split("="))
-    config = Gossiper("shop").config  # It is never started, so nothing is sent to these addresses.
-    assert config.listen in config.seeds
-    assert len(config.seeds) == 2
-    assert config.secret_file == secret_file
+def test_callback_receives_the_event(open_page: OpenPage) -> None:
+    open_page(PAGE).run("prices.py", exact=True)
