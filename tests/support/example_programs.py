@@ -61,8 +61,9 @@ class Programs:
     def __init__(self, directory: Path, exit_stack: ExitStack) -> None:
         self._directory = directory
         self._exit_stack = exit_stack
-        port = self.port()
-        ports = f"127.0.0.1:{port}-{port + 19}"
+        port = self._reserve_port()
+        self._seed_ports = range(port, port + 20)
+        ports = f"127.0.0.1:{port}-{self._seed_ports[-1]}"
         self.environment = {
             "GOSSIPER_LISTEN": ports,
             "GOSSIPER_SEEDS": ports,
@@ -72,6 +73,13 @@ class Programs:
         }
 
     def port(self) -> int:
+        """Reserve a port that is not a seed. A web server there would look like a stalled member that has a map."""
+        port = self._reserve_port()
+        while port in self._seed_ports:
+            port = self._reserve_port()
+        return port
+
+    def _reserve_port(self) -> int:
         port: int = self._exit_stack.enter_context(reserve_port()).getsockname()[1]
         return port
 
