@@ -18,6 +18,7 @@ from gossiper_tools.kvstore import (
     AsyncKeyValueClient,
     Consistency,
     KeyValue,
+    KeyValueClient,
     KvStoreConfig,
     KvStoreNode,
     Mutation,
@@ -61,6 +62,12 @@ async def test_node_serves_requests_and_counts_its_rows(tmp_path: Path) -> None:
         with pytest.raises(UnreachableError):
             await client.get(b"b")
     await node.stop()
+
+
+async def test_blocking_scan_of_an_empty_store_yields_nothing(tmp_path: Path) -> None:
+    async with KvStoreNode(make_config(tmp_path)) as node:
+        with KeyValueClient(node.addresses.clients) as client:
+            assert await asyncio.to_thread(lambda: list(client.scan())) == []
 
 
 async def test_scan_is_split_into_messages_and_stops_at_its_limit(tmp_path: Path) -> None:
