@@ -2,15 +2,17 @@
 
 A client connects to a single node, and any node can coordinate any request. Both clients raise
 :class:`~gossiper_tools.kvstore.errors.KvStoreError` with a one-line message.
+
+Each operation is defined once, without I/O, as an ``_Operation``. The clients differ only in how they wait for it.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Self
+from typing import Any, Final, Generic, Self, TypeVar
 
 import grpc
 
@@ -29,6 +31,8 @@ from peerkit.tls.settings import SecuritySettings, load_credentials
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 #: The deadline of an entire scan. The node also applies its own timeout to each page.
 SCAN_SECONDS_MAX: Final = 3_600.0
+
+_T = TypeVar("_T")
 
 
 class Consistency(Enum):
@@ -86,7 +90,20 @@ class KeyValue:
     deleted: bool = False
 
 
-def _build_write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
+@dataclass(frozen=True, slots=True)
+class _Operation(Generic[_T]):
+    """A request to a method of the service, and the function that converts each of its responses."""
+
+    method: str
+    request: object
+    parse: Callable[[Any], _T]
+
+    def send(self, stub: Any, timeout_seconds: float) -> Any:
+        """Call the method on a blocking or an asyncio stub, and return what the stub returns."""
+        return getattr(stub, self.method)(self.request, timeout=timeout_seconds)
+
+
+def _build_write(mutations: Sequence[Mutation]) -> _Operation[int]:
     # The node checks everything else. A message beyond gRPC's limit would not reach it, and would look like overload.
     size_bytes = sum(len(item.key) + len(item.value) for item in mutations)
     if len(mutations) > KEYS_PER_REQUEST_MAX or size_bytes > REQUEST_BYTES_MAX:
@@ -95,29 +112,25 @@ def _build_write_request(mutations: Sequence[Mutation]) -> pb.WriteRequest:
             f"values, got {len(mutations)} and {size_bytes}",
             Reason.INVALID_REQUEST,
         )
-    return pb.WriteRequest(
-        mutations=[pb.Mutation(key=item.key, value=item.value, deleted=item.deleted) for item in mutations]
+    messages = [pb.Mutation(key=item.key, value=item.value, deleted=item.deleted) for item in mutations]
+    return _Operation("Write", pb.WriteRequest(mutations=messages), lambda reply: reply.version)
+
+
+def _build_get(key: bytes, consistency: Consistency) -> _Operation[KeyValue | None]:
+    def parse(reply: pb.GetResponse) -> KeyValue | None:
+        return KeyValue(key, reply.value, reply.version) if reply.found else None
+
+    return _Operation("Get", pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[consistency]), parse)
+
+
+def _build_scan(rows_max: int, consistency: Consistency, include_tombstones: bool) -> _Operation[list[KeyValue]]:
+    def parse(reply: pb.ScanResponse) -> list[KeyValue]:
+        return [KeyValue(row.key, row.value, row.version, row.deleted) for row in reply.rows]
+
+    request = pb.ScanRequest(
+        rows_max=rows_max, consistency=_CONSISTENCY_TO_PB[consistency], include_tombstones=include_tombstones
     )
-
-
-def _build_get_request(key: bytes, consistency: Consistency) -> pb.GetRequest:
-    return pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[consistency])
-
-
-def _build_scan_request(rows_max: int, consistency: Consistency, include_tombstones: bool) -> pb.ScanRequest:
-    return pb.ScanRequest(
-        rows_max=rows_max,
-        consistency=_CONSISTENCY_TO_PB[consistency],
-        include_tombstones=include_tombstones,
-    )
-
-
-def _parse_get_response(key: bytes, reply: pb.GetResponse) -> KeyValue | None:
-    return KeyValue(key, reply.value, reply.version) if reply.found else None
-
-
-def _row_from_pb(row: pb.Row) -> KeyValue:
-    return KeyValue(row.key, row.value, row.version, row.deleted)
+    return _Operation("Scan", request, parse)
 
 
 def _build_channel_options(timeout_seconds: float) -> dict[str, Any]:
@@ -261,9 +274,7 @@ class KeyValueClient:
             KvStoreError: The write failed or timed out. It may still take effect, unless the ``reason`` is
                 ``invalid_request``.
         """
-        request = _build_write_request(mutations)
-        with _translate_errors(self.address):
-            return self._stub.Write(request, timeout=self._timeout_seconds).version
+        return self._call(_build_write(mutations))
 
     def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
         """Read the newest value of a key.
@@ -278,9 +289,7 @@ class KeyValueClient:
         Raises:
             KvStoreError: The key is invalid, or the read failed or timed out.
         """
-        request = _build_get_request(key, consistency)
-        with _translate_errors(self.address):
-            return _parse_get_response(key, self._stub.Get(request, timeout=self._timeout_seconds))
+        return self._call(_build_get(key, consistency))
 
     def scan(
         self,
@@ -303,19 +312,24 @@ class KeyValueClient:
         Raises:
             KvStoreError: The scan failed or timed out.
         """
-        request = _build_scan_request(rows_max, consistency, include_tombstones)
-        call = self._stub.Scan(request, timeout=SCAN_SECONDS_MAX)
+        operation = _build_scan(rows_max, consistency, include_tombstones)
+        call = operation.send(self._stub, SCAN_SECONDS_MAX)
         try:
             with _translate_errors(self.address):
                 for reply in call:
-                    yield from map(_row_from_pb, reply.rows)
+                    yield from operation.parse(reply)
         finally:
             call.cancel()
 
     def _describe(self) -> pb.DescribeNodeResponse:
         """Fetch the node's row count and its view of the cluster, for the local cluster and the demo."""
+        operation: _Operation[pb.DescribeNodeResponse]
+        operation = _Operation("DescribeNode", pb.DescribeNodeRequest(), lambda reply: reply)
+        return self._call(operation)
+
+    def _call(self, operation: _Operation[_T]) -> _T:
         with _translate_errors(self.address):
-            return self._stub.DescribeNode(pb.DescribeNodeRequest(), timeout=self._timeout_seconds)
+            return operation.parse(operation.send(self._stub, self._timeout_seconds))
 
 
 class AsyncKeyValueClient:
@@ -378,66 +392,20 @@ class AsyncKeyValueClient:
         await self._stubs.close()
 
     async def put(self, key: bytes, value: bytes) -> int:
-        """Store a value, and wait until a majority of the replicas have it on disk.
-
-        Args:
-            key: The key, 1 to 503 bytes long.
-            value: The value, at most 512 KiB long.
-
-        Returns:
-            The version of the new row.
-
-        Raises:
-            KvStoreError: The write failed. See :meth:`write` for details.
-        """
+        """Store a value and return its version, as :meth:`KeyValueClient.put` does."""
         return await self.write((Mutation(key, value),))
 
     async def delete(self, key: bytes) -> int:
-        """Delete a key. It is not an error if the key does not exist.
-
-        Args:
-            key: The key to delete.
-
-        Returns:
-            The version of the tombstone.
-
-        Raises:
-            KvStoreError: The write failed. See :meth:`write` for details.
-        """
+        """Delete a key and return the version of its tombstone, as :meth:`KeyValueClient.delete` does."""
         return await self.write((Mutation(key, deleted=True),))
 
     async def write(self, mutations: Sequence[Mutation]) -> int:
-        """Apply the last mutation of each key, and wait until a majority of its replicas have it on disk.
-
-        The call is not a transaction: a reader may see some of the mutations before the others.
-
-        Args:
-            mutations: Between 1 and 1,000 mutations, with at most 2 MiB of keys and values in total.
-
-        Returns:
-            The version of the last mutation.
-
-        Raises:
-            KvStoreError: The write failed or timed out. It may still take effect, unless the ``reason`` is
-                ``invalid_request``.
-        """
-        reply: pb.WriteResponse = await self._call("Write", _build_write_request(mutations))
-        return reply.version
+        """Apply mutations and return the version of the last one, as :meth:`KeyValueClient.write` does."""
+        return await self._call(_build_write(mutations))
 
     async def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
-        """Read the newest value of a key.
-
-        Args:
-            key: The key to read.
-            consistency: Whether to read a majority of the replicas, or only the replica of the connected node.
-
-        Returns:
-            The row, or None if the key does not exist or has been deleted.
-
-        Raises:
-            KvStoreError: The key is invalid, or the read failed or timed out.
-        """
-        return _parse_get_response(key, await self._call("Get", _build_get_request(key, consistency)))
+        """Return the newest row of a key or None, as :meth:`KeyValueClient.get` does."""
+        return await self._call(_build_get(key, consistency))
 
     async def scan(
         self,
@@ -446,24 +414,11 @@ class AsyncKeyValueClient:
         consistency: Consistency = Consistency.QUORUM,
         include_tombstones: bool = False,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over the rows in (token, key) order, which is the same on every node.
-
-        Args:
-            rows_max: The maximum number of rows, or 0 for no limit.
-            consistency: Whether to read a majority of the replicas, or only the partitions of the connected node. Use
-                ``LOCAL`` to compare replicas.
-            include_tombstones: Whether to include deleted rows.
-
-        Yields:
-            The newest row of each key.
-
-        Raises:
-            KvStoreError: The scan failed or timed out.
-        """
-        request = _build_scan_request(rows_max, consistency, include_tombstones)
+        """Yield the rows in (token, key) order, as :meth:`KeyValueClient.scan` does."""
+        operation = _build_scan(rows_max, consistency, include_tombstones)
 
         async def start(stub: Any, _seconds: float) -> tuple[Any, Any]:
-            call = stub.Scan(request, timeout=SCAN_SECONDS_MAX)
+            call = operation.send(stub, SCAN_SECONDS_MAX)
             calls.callback(call.cancel)
             return call, await call.read()
 
@@ -471,14 +426,10 @@ class AsyncKeyValueClient:
             async with self._stubs.stream(self.address, start, self._timeout_seconds) as started:
                 call, reply = started
                 while reply is not grpc.aio.EOF:
-                    for row in reply.rows:
-                        yield _row_from_pb(row)
+                    for row in operation.parse(reply):
+                        yield row
                     reply = await call.read()
 
-    async def _call(self, method: str, request: object) -> Any:
+    async def _call(self, operation: _Operation[_T]) -> _T:
         with _translate_errors(self.address):
-            return await self._stubs.call(
-                self.address,
-                lambda stub, seconds: getattr(stub, method)(request, timeout=seconds),
-                self._timeout_seconds,
-            )
+            return operation.parse(await self._stubs.call(self.address, operation.send, self._timeout_seconds))
