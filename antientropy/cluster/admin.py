@@ -97,13 +97,13 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
         """Return this node's view of the members and partitions, and the progress of its handoff."""
         async with self._handle(context, request.keyspace):
             node, roster = self._node, self._node.roster
-            alive, lost = _find_alive_members(node), set(roster.find_lost_partitions())
+            lost = set(roster.find_lost_partitions())
             return pb.DescribeRingResponse(
                 keyspace=node.keyspace,
                 created=bool(roster.created_at),
                 replication_factor=roster.replication_factor,
                 members=(_describe_member(node, member) for member in _list_members(roster)),
-                partitions=(_describe_partition(roster, partition, alive, lost) for partition in range(PARTITIONS)),
+                partitions=(_describe_partition(node, partition, lost) for partition in range(PARTITIONS)),
                 handoff=_describe_handoff(node),
                 host_id=node.gossiper.host_id,
                 failure=node.failure or "",
@@ -112,8 +112,8 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     async def GetEndpoints(self, request: pb.GetEndpointsRequest, context: Context) -> pb.GetEndpointsResponse:  # noqa: N802
         """Return the replicas of a key."""
         async with self._handle(context, request.keyspace):
-            roster, alive = self._node.roster, _find_alive_members(self._node)
-            partition = _describe_partition(roster, partition_of(request.key), alive, roster.find_lost_partitions())
+            roster = self._node.roster
+            partition = _describe_partition(self._node, partition_of(request.key), roster.find_lost_partitions())
             created = bool(roster.created_at)
             return pb.GetEndpointsResponse(token=token_of(request.key), partition=partition, created=created)
 
@@ -282,16 +282,15 @@ def _list_members(roster: Roster) -> list[Member]:
     return [member for member in roster.members.values() if not roster.is_removed(member)]
 
 
-def _find_alive_members(node: AdministeredNode) -> set[str]:
-    return set(filter(node.is_member_alive, node.roster.members))
-
-
 def _classify_partitions(roster: Roster, member: Member) -> str:
     """Return one character per partition: "c" (owned and complete), "i" (incoming), "o" (outgoing) or "." (none)."""
-    return "".join(
-        ("c" if state == PartitionState.COMPLETE else "i") if member.host_id in owners else "o" if state else "."
-        for state, owners in zip(member.partitions, roster.owners, strict=True)
-    )
+    kinds = ""
+    for state, owners in zip(member.partitions, roster.owners, strict=True):
+        if member.host_id in owners:
+            kinds += "c" if state == PartitionState.COMPLETE else "i"
+        else:
+            kinds += "." if state == PartitionState.NONE else "o"
+    return kinds
 
 
 def _describe_member(node: AdministeredNode, member: Member) -> pb.RingMember:
@@ -317,14 +316,15 @@ def _describe_member(node: AdministeredNode, member: Member) -> pb.RingMember:
     )
 
 
-def _describe_partition(roster: Roster, partition: int, alive: Collection[str], lost: Collection[int]) -> pb.Partition:
+def _describe_partition(node: AdministeredNode, partition: int, lost: Collection[int]) -> pb.Partition:
+    roster = node.roster
     owners, token_range = roster.owners[partition], PARTITION_RANGES[partition]
     replicas = (
         pb.PartitionReplica(
             endpoint=roster.endpoints[host_id],
             owner=host_id in owners,
             state=_STATE_NUMBERS[roster.members[host_id].partitions[partition]],
-            alive=host_id in alive,
+            alive=node.is_member_alive(host_id),
         )
         for host_id in dict.fromkeys([*owners, *roster.find_members(partition, LISTED_STATES)])
     )

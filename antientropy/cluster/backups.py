@@ -75,7 +75,8 @@ class CommitMarker:
                 except OSError as error:
                     raise StoreError(f"cannot write {self._path}: {error.strerror}") from None
             self._generation = generation
-            self.has_new_commits |= not is_durable
+            if not is_durable:
+                self.has_new_commits = True
 
 
 def _overwrite(path: Path, data: bytes, *, is_durable: bool) -> None:

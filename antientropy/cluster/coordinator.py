@@ -57,6 +57,8 @@ class _Phase:
     view: View
     operation: Operation
     deadline: float
+    is_local: bool = False
+    """Whether a read uses only this member's copy. It then needs no quorum, and writes nothing back."""
     has_quorum: bool = False
 
     def find_partitions(self) -> Collection[int]:
@@ -127,7 +129,7 @@ class Coordinator:
         deadline, versions = self._compute_deadline(), {key: 0 for changes in requests for key in changes}
 
         async def read_versions(view: View, keys: list[bytes]) -> int:
-            phase = _create_read(view, keys, ReadOperation.KIND_VERSIONS, deadline)
+            phase = _Phase(view, ReadOperation(view=view.digest, kind=ReadOperation.KIND_VERSIONS, keys=keys), deadline)
             await self._wait_for_replicas(phase, view.is_write_quorum)
             if not self._ring.roster.is_used:
                 await self._mark_used()
@@ -201,11 +203,12 @@ class Coordinator:
         rows: dict[bytes, Row] = {}
 
         async def read_rows(view: View, keys: list[bytes]) -> int:
-            phase = _create_read(view, keys, ReadOperation.KIND_ROWS, deadline)
-            results = await self._query(phase, local=local)
+            operation = ReadOperation(view=view.digest, kind=ReadOperation.KIND_ROWS, keys=keys)
+            phase = _Phase(view, operation, deadline, is_local=local)
+            results = await self._query(phase)
             count = max(1, min(result.key_count for result in results.values()))
             covered_keys = set(keys[:count])
-            rows.update(await self._merge(phase, results, lambda row: row.key in covered_keys, local=local))
+            rows.update(await self._merge(phase, results, lambda row: row.key in covered_keys))
             return count
 
         try:
@@ -246,21 +249,21 @@ class Coordinator:
                 first_partition=first,
                 last_partition=last,
             )
-            phase = _Phase(views[first], operation, deadline)
+            phase = _Phase(views[first], operation, deadline, is_local=local)
             try:
-                results = await self._query(phase, local=local)
+                results = await self._query(phase)
                 break
             except _ViewChangedError:
                 continue
         # The merged page ends where the first of the replicas' pages ends.
         end_keys = [result.rows.keys[-1] for result in results.values() if not result.is_last_page and result.rows.keys]
         end = min(map(_get_position, end_keys), default=None)
-        rows = await self._merge(phase, results, lambda row: end is None or _get_position(row.key) <= end, local=local)
+        rows = await self._merge(phase, results, lambda row: end is None or _get_position(row.key) <= end)
         page = [rows[key] for key in sorted(rows, key=_get_position)]
         return (page, last + 1, None) if end is None else (page, partition_of(end[1]), end[1])
 
     async def _merge(
-        self, phase: _Phase, results: Mapping[str, Result], is_covered: Callable[[Row], bool], *, local: bool
+        self, phase: _Phase, results: Mapping[str, Result], is_covered: Callable[[Row], bool]
     ) -> dict[bytes, Row]:
         """Return the newest of the rows that all ``results`` cover, once a write quorum has them."""
         try:
@@ -271,14 +274,14 @@ class Coordinator:
         except PeerMessageError as error:
             raise RequestError(Reason.REPLICA_FAILURE, f"a replica returned an invalid row: {error}") from None
         newest, unsafe_rows = reconcile(phase.view, replies)
-        if unsafe_rows and not local:
+        if unsafe_rows and not phase.is_local:
             await self._store({row.key: row for row in unsafe_rows}, phase.deadline, is_write_back=True)
         return newest
 
-    async def _query(self, phase: _Phase, *, local: bool = False) -> dict[str, Result]:
-        """Return the results of a read quorum, or with ``local`` only that of this member, by host ID."""
+    async def _query(self, phase: _Phase) -> dict[str, Result]:
+        """Return the results of a read quorum, or for a local read only that of this member, by host ID."""
         view, local_id = phase.view, self._ring.host_id
-        if local:
+        if phase.is_local:
             if local_id not in view.complete:
                 message = (
                     f"this node has no complete copy of partition {min(phase.find_partitions())}; read from a quorum"
@@ -343,7 +346,7 @@ class Coordinator:
         roster, view, partition = self._ring.roster, phase.view, min(phase.find_partitions())
         replicas = view.writable.union(roster.owners[partition])
         live_count = sum(map(self._ring.is_member_alive, replicas))
-        required = max(view.majority, len(view.writable) - view.missing_max)
+        required = view.write_quorum_size
         if live_count < required:
             raise RequestError(
                 Reason.NOT_ENOUGH_REPLICAS,
@@ -379,9 +382,9 @@ class Coordinator:
             if now() >= phase.deadline:
                 raise TimeoutError(f"only {len(results)} of {len(candidates)} live replicas responded in time")
             while spares and (is_write or not is_quorum(expected)):
-                expected.add(spares[0])
-                calls[self._start_call(spares[0], phase)] = spares[0]
-                spares.popleft()
+                host_id = spares.popleft()
+                expected.add(host_id)
+                calls[self._start_call(host_id, phase)] = host_id
             if not is_quorum([*results, *calls.values()]):
                 self._check_view(phase)
                 raise self._combine_failures(failures)
@@ -496,10 +499,6 @@ async def _gather(awaitables: Sequence[Awaitable[T]]) -> list[T]:
             raise result
         results.append(result)
     return results
-
-
-def _create_read(view: View, keys: Sequence[bytes], kind: ReadOperation.Kind.ValueType, deadline: float) -> _Phase:
-    return _Phase(view, ReadOperation(view=view.digest, kind=kind, keys=keys), deadline)
 
 
 def _take_operation(rows: Iterable[Row]) -> list[Row]:

@@ -19,7 +19,7 @@ from typing import Final
 import grpc
 
 from antientropy.cluster import codec
-from antientropy.cluster.ring import DIGEST_KEY, GONE_STATUSES, Ring
+from antientropy.cluster.ring import DIGEST_KEY, GONE_STATUSES, Ring, publish_changes
 from antientropy.core.placement import PARTITIONS
 from antientropy.core.quorum import count_majority
 from antientropy.core.roster import Member, PartitionState, Roster, find_replaced_members, take_over_placement
@@ -97,12 +97,11 @@ class RosterExchange:
 
     def find_rivals(self) -> list[str]:
         """Return the endpoints of the live nodes that run a cluster of their own after removals on both sides."""
-        self._rivals = {
-            host_id: endpoint
-            for host_id, endpoint in self._rivals.items()
-            if (view := self._gossiper.member(endpoint)) is not None
-            and (view.alive, view.host_id, host_id in self._ring.roster.members) == (True, host_id, False)
-        }
+        for host_id, endpoint in list(self._rivals.items()):
+            view = self._gossiper.member(endpoint)
+            is_running = view is not None and view.alive and view.host_id == host_id
+            if not is_running or host_id in self._ring.roster.members:
+                del self._rivals[host_id]
         return sorted(self._rivals.values())
 
     # --- calls ---
@@ -223,7 +222,8 @@ class RosterExchange:
         if not isinstance(response, pb.ExchangeRosterResponse):
             raise TypeError(f"expected an ExchangeRosterResponse from the transport, got {type(response).__name__}")
         roster = codec.decode_roster(response.roster)
-        if len(response.watermarks) != len(WATERMARK_KEYS) * request.with_watermarks:
+        expected_count = len(WATERMARK_KEYS) if request.with_watermarks else 0
+        if len(response.watermarks) != expected_count:
             raise PeerMessageError(f"the reply has {len(response.watermarks)} watermarks")
         columns = [decode_purge_watermarks(data, TokenRange.full()) for data in response.watermarks]
         if not await self._merge_from(host_id, roster) or roster.is_removed(roster.members[host_id]):
@@ -306,6 +306,8 @@ class RosterExchange:
         in the roster, until it has returned and handed its partitions off, or until an operator forces its removal.
         """
         ring, removals = self._ring, Roster()
+        # Neither source of replacements covers the other. Gossip does not report a new node that has only taken a
+        # member's address, and the roster does not link such a node to the one that later replaces it.
         gone = [(member.host_id, member.last_generation) for member in find_replaced_members(ring.roster)]
         for view in views:
             if view.status in GONE_STATUSES:
@@ -326,8 +328,7 @@ class RosterExchange:
         view = gossiper.member(gossiper.endpoint)
         # An operator may have disabled gossip. The next round tries again.
         with suppress(NotRunningError, LifecycleError):
-            if view is not None and view.get(DIGEST_KEY) != ring.digest:
-                await gossiper.publish({DIGEST_KEY: ring.digest})
+            await publish_changes(gossiper, {DIGEST_KEY: ring.digest})
             if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):
                 gossiper.set_status(Status.LEAVING if ring.member.is_leaving else Status.NORMAL)
 

@@ -348,7 +348,8 @@ class Handoff:
         # No store has rows before the cluster is created. The creation opens all partitions without ``_empty_lock``,
         # so a slow drop that had started before it would remove the first writes.
         is_created, states = bool(self._ring.roster.created_at), self._ring.member.partitions
-        for first, last in _find_runs(part for part in partitions if is_created and states[part] not in HOLDING_STATES):
+        droppable = [part for part in partitions if is_created and states[part] not in HOLDING_STATES]
+        for first, last in _find_runs(droppable):
             token_range = TokenRange(PARTITION_RANGES[first].first, PARTITION_RANGES[last].last)
             self._rows_dropped += await in_thread(self._executor, self._store.drop_range, token_range)
         self._undropped.difference_update(partitions)

@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from antientropy.cluster.map_file import MapFile
 from antientropy.cluster.map_table import CHUNK_ROWS, MapTable, encode_entries, encode_key
-from antientropy.cluster.ring import GONE_STATUSES
+from antientropy.cluster.ring import GONE_STATUSES, publish_changes
 from antientropy.core.diff.locator import LocateReply, Locator
 from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX
@@ -293,12 +293,7 @@ class MapReplicator:
     async def _publish_root(self) -> None:
         root = self.table.root
         self._covered_roots.append(root)
-        await self._publish(self._open_key, OpenMap(self._name, root).format())
-
-    async def _publish(self, key: str, value: str) -> None:
-        view = self._gossiper.member(self._gossiper.endpoint)
-        if view is None or view.get(key) != value:
-            await self._gossiper.publish({key: value})
+        await publish_changes(self._gossiper, {self._open_key: OpenMap(self._name, root).format()})
 
     async def _describe(self) -> list[object]:
         is_serving = self.is_serving
@@ -370,7 +365,7 @@ class MapReplicator:
 
     async def _load_file(self, file: MapFile) -> None:
         # The key comes first, so that peers do not replace a damaged file with an empty map.
-        await self._publish(self._saved_key, self._name)
+        await publish_changes(self._gossiper, {self._saved_key: self._name})
         await self._run(file.open)
         await self._run(self.table.sync_file)
         self._is_complete = True

@@ -77,22 +77,23 @@ class LocalReplica:
         self._is_closed = False
         self._log_limiter = LogLimiter()
         self._disk_error = ""
-        self._failed_at = self._healthy_at = -math.inf
+        self._failed_at = -math.inf
+        self._has_last_write_failed = False
 
     @property
     def disk_error(self) -> str:
         """The reason why writes to disk are failing, or an empty string if the disk is healthy."""
-        return self._disk_error if asyncio.get_running_loop().time() < self._healthy_at else ""
+        return self._disk_error if self._has_last_write_failed or self._has_failed_recently() else ""
+
+    def _has_failed_recently(self) -> bool:
+        return asyncio.get_running_loop().time() < self._failed_at + _DISK_RECOVERY_SECONDS
 
     async def probe_disk(self) -> None:
         """Test a disk whose last commit failed. Otherwise the node would not be ready until a client writes."""
-        if (
-            self._healthy_at == math.inf
-            and asyncio.get_running_loop().time() >= self._failed_at + _DISK_RECOVERY_SECONDS
-        ):
+        if self._has_last_write_failed and not self._has_failed_recently():
             with suppress(StoreError):
                 await in_thread(self._executor, self._store.write_metadata, _PROBE_KEY, b"")
-                self._healthy_at = self._failed_at + _DISK_RECOVERY_SECONDS
+                self._has_last_write_failed = False
 
     async def close(self) -> None:
         """Commit the queued writes, and reject all further requests."""
@@ -220,10 +221,11 @@ class LocalReplica:
             rejected = set(await in_thread(self._executor, self._store.write, rows, write_backs))
         except StoreError as error:
             self._metrics.increment("antientropy_commit_failures_total")
-            self._disk_error, self._failed_at, self._healthy_at = f"writes are failing: {error}", now(), math.inf
+            self._disk_error, self._failed_at = f"writes are failing: {error}", now()
+            self._has_last_write_failed = True
             raise self._report_failure("a write", error) from None
         self._metrics.increment("antientropy_commit_seconds_total", now() - started_at)
-        self._healthy_at = min(self._healthy_at, self._failed_at + _DISK_RECOVERY_SECONDS)
+        self._has_last_write_failed = False
         return [list(rejected.intersection(write.rows)) if rejected else [] for write in writes]
 
 

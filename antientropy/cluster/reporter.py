@@ -11,7 +11,7 @@ from typing import Final
 from antientropy.cluster.admin import JOINING_KEY
 from antientropy.cluster.handoff import Handoff, HandoffStatus
 from antientropy.cluster.replica import LocalReplica
-from antientropy.cluster.ring import DIGEST_KEY, Ring
+from antientropy.cluster.ring import DIGEST_KEY, Ring, publish_changes
 from antientropy.errors import StoreClosedError
 from antientropy.repair.service import RepairService
 from antientropy.stores.base import RowStore
@@ -77,14 +77,9 @@ class Reporter:
         if now >= self._load_due_at and not failure:
             self._load_due_at = now + _LOAD_INTERVALS * interval_seconds
             values["LOAD"] = f"{await asyncio.to_thread(lambda: self._store.stored_bytes):.9e}"
-        await self._publish(values)
-        await self._replica.probe_disk()
-
-    async def _publish(self, values: dict[str, str]) -> None:
         with suppress(GossipError):  # An operator may have disabled gossip.
-            view = self._gossiper.member(self._gossiper.endpoint)
-            if view is not None and (changes := {key: text for key, text in values.items() if view.get(key) != text}):
-                await self._gossiper.publish(changes)
+            await publish_changes(self._gossiper, values)
+        await self._replica.probe_disk()
 
     def _describe_missing_rows(self, status: HandoffStatus) -> str:
         """Return why a node that has started or lost rows is not ready, or an empty string if it is.

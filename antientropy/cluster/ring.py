@@ -61,6 +61,14 @@ GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
 _IS_WRITABLE: Final = np.array([state in WRITABLE_STATES for state in PartitionState])
 
 
+async def publish_changes(gossiper: AsyncGossiper, values: Mapping[str, str]) -> None:
+    """Publish those ``values`` that differ from the member's current ones, so that a periodic call causes no gossip."""
+    view = gossiper.member(gossiper.endpoint)
+    changes = {key: value for key, value in values.items() if view is None or view.get(key) != value}
+    if changes:
+        await gossiper.publish(changes)
+
+
 def _find_writable(member: Member) -> Buckets:
     return _IS_WRITABLE[np.frombuffer(member.partitions, np.uint8)]
 
@@ -349,7 +357,8 @@ class Ring:
         self.is_joining = (self.is_joining or has_lost_rows) and not (roster.created_at and has_all_rows)
         if self.host_id and (previous_states := self.member.partitions) != member.partitions:
             for partition in range(PARTITIONS):
-                self.change_counts[partition] += previous_states[partition] != member.partitions[partition]
+                if previous_states[partition] != member.partitions[partition]:
+                    self.change_counts[partition] += 1
         self.roster, self.host_id, self.digest, self._ranges = roster, host_id, xxhash.xxh3_64_hexdigest(data), None
         self.notify()
 

@@ -13,6 +13,7 @@ import os
 import re
 import threading
 import time
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from heapq import nsmallest
@@ -242,7 +243,12 @@ class _MapBase(Mapping[str, Any]):
             self._start_callbacks()
 
     def _start_callbacks(self) -> None:
-        raise NotImplementedError
+        while self._callbacks:
+            self._start_callback(self._callbacks.pop(0))
+
+    @abstractmethod
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        """Start the task or the thread that passes every change to ``callback``."""
 
 
 class AsyncSharedMap(_MapBase):
@@ -371,10 +377,9 @@ class AsyncSharedMap(_MapBase):
             for change in self._read_changes(keys):
                 yield change
 
-    def _start_callbacks(self) -> None:
-        while self._callbacks:
-            work = self._run_callback(self._callbacks.pop(0))
-            self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        work = self._run_callback(callback)
+        self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
 
     async def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
         task = asyncio.current_task()
@@ -512,9 +517,8 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
         while keys := self._gossiper.run_async(lambda _: self._wait_for_keys(watcher)):
             yield from self._read_changes(keys)
 
-    def _start_callbacks(self) -> None:
-        while self._callbacks:
-            threading.Thread(target=self._run_callback, args=[self._callbacks.pop(0)], daemon=True).start()
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        threading.Thread(target=self._run_callback, args=[callback], daemon=True).start()
 
     def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
         for change in self._watch():

@@ -82,6 +82,11 @@ class View:
         """The number of members that a quorum may leave out."""
         return self.factor - self.majority
 
+    @property
+    def write_quorum_size(self) -> int:
+        """The number of members that a write needs once all of them are complete."""
+        return max(self.majority, len(self.writable) - self.missing_max)
+
     def is_write_quorum(self, host_ids: Collection[str]) -> bool:
         """Return True if a row that ``host_ids`` have stored may be acknowledged (rule 2)."""
         has_majority = len(self.complete.intersection(host_ids)) >= self.majority

@@ -44,6 +44,13 @@ def test_write_during_a_handoff_is_found_after_it(factor: int) -> None:
     assert_overlap(build_view(factor, old, "xy"), build_view(factor, (old + "xy")[2:]))
 
 
+@FACTORS
+@pytest.mark.parametrize("surplus", [-1, 0, 2])
+def test_write_quorum_size_is_that_of_the_smallest_quorum(factor: int, surplus: int) -> None:
+    view = build_view(factor, "abcdefg"[: factor + surplus])
+    assert view.write_quorum_size == min(map(len, list_quorums(view, view.is_write_quorum)), default=view.majority)
+
+
 def test_newcomers_do_not_make_up_a_write_quorum() -> None:
     """Rule 2: a removed member that is still running could otherwise acknowledge writes with a newcomer."""
     view = build_view(3, "ab", "x")
