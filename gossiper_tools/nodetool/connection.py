@@ -8,7 +8,6 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Generator, Iterator
-from types import TracebackType
 from typing import Any, Final, NoReturn, Protocol, Self, TypeVar
 
 import grpc
@@ -82,14 +81,12 @@ class NodeClient:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc: object) -> None:
         self._channel.close()
 
     def query(self, method: str, **fields: Any) -> Any:
         """Call a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``, and return its response."""
-        return self._call("gossip", method, 0.0, fields)
+        return self._call(self._gossip, "gossip", method, 0.0, fields)
 
     def execute(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
         """Call a ``GossipAdminService`` method that performs an action, as in ``node.execute("Drain")``.
@@ -99,15 +96,15 @@ class NodeClient:
         Returns:
             The response message.
         """
-        return self._call("gossip operations", method, wait_seconds, fields)
+        return self._call(self._gossip, "gossip operations", method, wait_seconds, fields)
 
     def call_repair(self, method: str, *, service: str = "repair", **fields: Any) -> Any:
         """Call a ``RepairAdminService`` method. ``service`` names the feature in the error if it is unsupported."""
-        return self._call(service, method, 0.0, fields)
+        return self._call(self._repair, service, method, 0.0, fields)
 
     def call_ring(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
         """Call a ``RingAdminService`` method, which only the nodes of a sharded cluster have."""
-        return self._call(_RING_SERVICE, method, wait_seconds, fields)
+        return self._call(self._ring, _RING_SERVICE, method, wait_seconds, fields)
 
     def describe_ring(self, keyspace: str = "") -> repair_pb2.DescribeRingResponse | None:
         """Return the node's view of the partitions, or None if its cluster is not sharded."""
@@ -175,9 +172,8 @@ class NodeClient:
                 raise update
             yield update
 
-    def _call(self, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
-        repair_stub = self._ring if service == _RING_SERVICE else self._repair
-        stub, messages = (self._gossip, gossip_pb2) if "gossip" in service else (repair_stub, repair_pb2)
+    def _call(self, stub: object, service: str, method: str, wait_seconds: float, fields: dict[str, Any]) -> Any:
+        messages = gossip_pb2 if stub is self._gossip else repair_pb2
         request = getattr(messages, f"{method}Request")(**fields)
         try:
             return getattr(stub, method)(request, timeout=self.timeout_seconds + wait_seconds)

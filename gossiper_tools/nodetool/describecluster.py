@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def cluster_to_json(
-    view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse], ring: DescribeRingResponse | None = None
+    view: GetClusterViewResponse, replicas: Sequence[DescribeReplicaResponse], ring: DescribeRingResponse | None
 ) -> dict[str, Any]:
     """Return the JSON output of ``describecluster``."""
     members = list_members(view, ring)

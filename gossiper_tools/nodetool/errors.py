@@ -34,9 +34,9 @@ class OutputError(NodetoolError):
     ``outcome`` describes the state of the operation.
     """
 
-    def __init__(self, error: OSError, outcome: str = "") -> None:
+    def __init__(self, error: OSError, outcome: str) -> None:
         reason = error.strerror or str(error)
-        super().__init__(f"cannot write the output: {reason}{'; ' * bool(outcome)}{outcome}")
+        super().__init__(f"cannot write the output: {reason}; {outcome}")
 
 
 class UnreachableError(NodetoolError):
@@ -53,5 +53,5 @@ class UnsupportedServiceError(NodetoolError):
 class InterruptedCommandError(NodetoolError):
     """The user pressed Ctrl-C. The message describes the state of the operation."""
 
-    def __init__(self, message: str = "interrupted") -> None:
+    def __init__(self, message: str) -> None:
         super().__init__(message, ExitStatus.INTERRUPTED)

@@ -50,8 +50,7 @@ def reloadseeds(options: Options) -> None:
     """  # noqa: DOC501 - This docstring is the --help text.
     with connect(options) as node:
         response = node.execute("ReloadSeeds")
-    content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed")}
-    content["errors"] = list(response.errors)
+    content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed", "errors")}
     options.show(content, _format_seeds(response.seeds))
     if response.errors:
         error_text = "; ".join(map(to_single_line, response.errors))

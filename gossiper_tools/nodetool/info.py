@@ -98,7 +98,7 @@ class ReplicaSummary:
 
 
 def format_info(
-    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary] = ()
+    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary]
 ) -> str:
     """Format ``info`` as Cassandra does, omitting the JVM fields and appending gossip and repair fields."""
     lines = [
@@ -128,7 +128,8 @@ def format_info(
         format_field("Health", "serving" if info.serving else f"not serving: {escape_unprintable(info.health_reason)}"),
     ]
     for summary in replica_summaries:
-        lines += [format_field("Keyspace", escape_unprintable(summary.keyspace))] if len(replica_summaries) > 1 else []
+        if len(replica_summaries) > 1:
+            lines.append(format_field("Keyspace", escape_unprintable(summary.keyspace)))
         lines += summary.format_lines()
     if info.failure:
         lines.append(format_field("Stopped because", escape_unprintable(info.failure)))
@@ -136,7 +137,7 @@ def format_info(
 
 
 def info_to_json(
-    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary] = ()
+    info: GetNodeInfoResponse, local_member: Member | None, replica_summaries: Sequence[ReplicaSummary]
 ) -> dict[str, Any]:
     """Return the JSON output of ``info``."""
     load_bytes = None if local_member is None else local_member.load_bytes

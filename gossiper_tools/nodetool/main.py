@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -129,7 +128,3 @@ for _command in (
 def main(args: Sequence[str] | None = None) -> int:
     """Run nodetool with ``args`` (default: ``sys.argv[1:]``) and return its exit status."""
     return run_command(nodetool, "nodetool", args)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -60,11 +60,9 @@ class Member:
     @property
     def state(self) -> tuple[str, str]:
         """The state as a letter and a word: normal, leaving, joining, moving, or unknown if STATUS is missing."""
-        if self.ring_member is not None and (state := get_enum_name(self.ring_member, "state")) not in {
-            None,
-            "unknown",
-        }:
-            return str(state)[0].upper(), str(state)
+        state = None if self.ring_member is None else get_enum_name(self.ring_member, "state")
+        if state is not None and state != "unknown":
+            return state[0].upper(), state
         return _STATE_LABELS.get("BOOT" if self.is_newcomer else self.status, ("?", "unknown"))
 
     @property

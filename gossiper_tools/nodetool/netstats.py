@@ -73,7 +73,7 @@ def _parse_series(text: str) -> tuple[str, dict[str, str]]:
     return (match[1], dict(_LABEL_PATTERN.findall(match[2] or ""))) if match else (text, {})
 
 
-def format_netstats(info: GetNodeInfoResponse, ring: DescribeRingResponse | None = None) -> str:
+def format_netstats(info: GetNodeInfoResponse, ring: DescribeRingResponse | None) -> str:
     """Format the statistics as a table of exchanges and a table of messages."""
     statistics = NetworkStatistics(info)
     entries = () if ring is None else [entry for entry in ring.members if entry.host_id == ring.host_id]
@@ -89,10 +89,10 @@ def format_netstats(info: GetNodeInfoResponse, ring: DescribeRingResponse | None
     messages: list[tuple[str, ...]] = [("Messages", "Sent", "Bytes sent", "Received", "Bytes received")]
     messages += [_format_message_row(kind, traffic_counts) for kind, traffic_counts in statistics.messages.items()]
     messages.append(_format_message_row("total", statistics.sum_counters()))
-    lines += ["", *format_table(messages)]
+    lines += ["", *format_table(messages), ""]
     for label, counts in (("Rejected", statistics.rejections), ("Not delivered", statistics.send_failures)):
         summary = ", ".join(f"{escape_unprintable(reason)} {count}" for reason, count in counts.items())
-        lines += ([""] if label == "Rejected" else []) + [format_field(label, summary or 0, 14)]
+        lines.append(format_field(label, summary or 0, 14))
     return "\n".join(lines)
 
 

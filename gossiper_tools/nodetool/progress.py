@@ -84,11 +84,12 @@ def open_display(options: Options) -> Iterator[ProgressDisplay]:
 
     # NO_COLOR disables color, but not the progress bar.
     console = Console(stderr=True, no_color=not should_use_color(sys.stderr), highlight=False)
+    time_columns = [TimeElapsedColumn()] if console.width >= _WIDE_BAR_COLUMNS_MIN else []
     bar = Progress(
         TextColumn("{task.description:<9}", markup=False),
         BarColumn(bar_width=None, complete_style="green", finished_style="green"),
         TextColumn("{task.fields[percent]:>4} {task.fields[amounts]}", markup=False),
-        *[TimeElapsedColumn()] * (console.width >= _WIDE_BAR_COLUMNS_MIN),
+        *time_columns,
         console=console,
         expand=True,
     )

@@ -17,7 +17,7 @@ from gossiper_tools.nodetool.errors import (
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
-from gossiper_tools.nodetool.render import format_bytes, to_single_line
+from gossiper_tools.nodetool.render import format_bytes, format_count, to_single_line
 from gossiper_tools.nodetool.repair_report import (
     FINAL_STATES,
     SHORT_ID_LENGTH,
@@ -114,7 +114,7 @@ def format_streamed_rows(update: RepairUpdate) -> str:
     streamed_count = update.statistics.rows_moved
     if update.rows_to_move > streamed_count:
         return f"{streamed_count:,} of {update.rows_to_move:,} rows"
-    return f"{streamed_count:,} row{'s' * (streamed_count != 1)}"
+    return format_count(streamed_count, "row")
 
 
 def _format_transferred_bytes(update: RepairUpdate) -> str:
@@ -175,8 +175,8 @@ def _read_updates(node: NodeClient, stream: UpdateStream[RepairUpdate]) -> Itera
 
 
 def _describe_unknown_outcome(repair_id: str) -> str:
-    id_suffix = f" {to_single_line(repair_id)[:SHORT_ID_LENGTH]}" if repair_id else ""
-    return f"the outcome of repair{id_suffix} is unknown; check 'nodetool repair_admin history' once the node is back"
+    short_id = to_single_line(repair_id)[:SHORT_ID_LENGTH]
+    return f"the outcome of repair {short_id} is unknown; check 'nodetool repair_admin history' once the node is back"
 
 
 def _describe_outcome(last_update: RepairUpdate | None) -> str:

@@ -15,6 +15,7 @@ from gossiper_tools.nodetool.options import Options
 from gossiper_tools.nodetool.render import (
     address_sort_key,
     format_bytes,
+    format_count,
     format_field,
     format_table,
     get_enum_name,
@@ -158,7 +159,7 @@ def format_repairs(repairs: Sequence[RepairInfo], now: float) -> str:
             format_age(repair.started_at, now),
             format_duration(repair.statistics.elapsed_seconds),
             f"{repair.statistics.rows_differing:,}",
-            f"{'>=' * _is_incomplete(repair)}{repair.statistics.rows_moved:,}",
+            f"{'>=' if _is_incomplete(repair) else ''}{repair.statistics.rows_moved:,}",
             format_bytes(repair.statistics.find_bytes),
             escape_unprintable(repair.coordinator),
             ",".join(escape_unprintable(name) for name in sorted(repair.replicas, key=address_sort_key)),
@@ -211,7 +212,7 @@ def format_range_summaries(ranges: Sequence[RangeSummary], now: float, *, show_a
     unknown_ranges = [entry for entry in ranges if not entry.repaired_at and entry.not_asked]
     never_repaired_count = sum(not entry.repaired_at for entry in ranges) - len(unknown_ranges)
     stalled_count = sum(entry.stalled for entry in ranges)
-    count_text = f"{len(ranges):,} range{'s' * (len(ranges) != 1)}"
+    count_text = format_count(len(ranges), "range")
     lines = [f"{count_text}: {never_repaired_count:,} never repaired with all replicas, {stalled_count:,} stalled", ""]
     lines += format_fitted_table(rows)
     if len(visible_ranges) < len(ranges):
@@ -333,12 +334,7 @@ def format_statistics(statistics: RepairStatistics, mode: str, *, is_incomplete:
     rows.append(("Comparison bytes", format_byte_count(statistics.find_bytes)))
     if streams_rows:
         rows.append(("Streaming bytes", format_byte_count(statistics.move_bytes)))
-    rows.append(
-        (
-            "Round trips",
-            f"{statistics.round_trips:,} ({statistics.requests:,} request{'s' * (statistics.requests != 1)})",
-        )
-    )
+    rows.append(("Round trips", f"{statistics.round_trips:,} ({format_count(statistics.requests, 'request')})"))
     rows.append(("Pairs compared", f"{statistics.pairs_compared:,} ({statistics.pairs_equal:,} already in sync)"))
     return [format_field(f"  {label}", value) for label, value in rows]
 
@@ -354,8 +350,10 @@ def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
 
     def abbreviate(blocks: list[list[str]], indent: str, noun: str) -> list[str]:
         count = len(blocks) if verbose else _FINDINGS_SHOWN_MAX
-        remainder = [f"{indent}... and {len(blocks) - count:,} more {noun}; use -v to show all"]
-        return [line for block in blocks[:count] for line in block] + remainder * (len(blocks) > count)
+        shown_lines = [line for block in blocks[:count] for line in block]
+        if len(blocks) > count:
+            shown_lines.append(f"{indent}... and {len(blocks) - count:,} more {noun}; use -v to show all")
+        return shown_lines
 
     def list_ranges(ranges: Sequence[TokenRange], indent: str) -> list[str]:
         blocks = [[f"{indent}-st 0x{part.first:016x} -et 0x{part.last:016x}"] for part in ranges]
@@ -369,10 +367,12 @@ def _format_findings(update: RepairUpdate, *, verbose: bool) -> list[str]:
         lines += ["", "Faults:", *abbreviate(faults, "  ", "faults")]
     if update.unheld_ranges:
         lines += ["", "Skipped, because this node is not a replica:", *list_ranges(update.unheld_ranges, "  ")]
-    return lines + [""] * bool(update.notes) + [f"Note: {to_single_line(note)}" for note in update.notes]
+    if update.notes:
+        lines += ["", *(f"Note: {to_single_line(note)}" for note in update.notes)]
+    return lines
 
 
-def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool = False) -> str:
+def format_repair_summary(update: RepairUpdate, mode: str, *, verbose: bool) -> str:
     """Format the summary that is printed when a repair finishes."""
     statistics = update.statistics
     title = _MODE_TITLES[mode]
@@ -470,9 +470,7 @@ def _flow_to_json(flow: FlowPreview) -> dict[str, Any]:
     }
 
 
-def report_outcome(
-    update: RepairUpdate, mode: str, options: Options, *, exit_code: bool = False, verbose: bool = False
-) -> None:
+def report_outcome(update: RepairUpdate, mode: str, options: Options, *, exit_code: bool, verbose: bool) -> None:
     """Print the outcome of a repair, and raise an error if the command should exit with a nonzero status.
 
     Raises:
@@ -493,7 +491,7 @@ def report_outcome(
             raise NodetoolError(to_single_line(update.message))
     if count := len(update.unheld_ranges):
         raise NodetoolError(
-            f"skipped {count:,} range{'s' * (count != 1)} of the requested tokens that this node does not hold; repair "
+            f"skipped {format_count(count, 'range')} of the requested tokens that this node does not hold; repair "
             "them on their replicas, which 'nodetool ring' lists in a sharded cluster",
             ExitStatus.PARTIAL_SUCCESS,
         )

@@ -14,6 +14,7 @@ from gossiper_tools.nodetool.errors import NodetoolError
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
     address_sort_key,
+    format_count,
     format_endpoints,
     format_field,
     format_table,
@@ -32,16 +33,13 @@ _LISTED_RUNS_MAX: Final = 8
 _LABEL_WIDTH: Final = 14
 
 
-def format_count(count: int, noun: str) -> str:
-    """Format a number with its noun, as in ``1 row`` or ``1,200 rows``."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
-
-
 def format_partition_numbers(partitions: Sequence[int]) -> str:
     """Format the first few of the ascending ``partitions``, as in ``0-3, 7, ...``."""
     runs = [[number for _, number in run] for _, run in groupby(enumerate(partitions), lambda pair: pair[1] - pair[0])]
     names = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
-    return ", ".join(names[:_LISTED_RUNS_MAX] + ["..."] * (len(names) > _LISTED_RUNS_MAX))
+    if len(names) > _LISTED_RUNS_MAX:
+        names[_LISTED_RUNS_MAX:] = ["..."]
+    return ", ".join(names)
 
 
 def format_partition_counts(counts: RingMember | Handoff) -> str:
@@ -209,7 +207,7 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> 
         (
             str(entry.partition),
             f"0x{entry.token_range.first:016x}",
-            "LOST: " * entry.lost + join(entry.replicas, owner=True),
+            ("LOST: " if entry.lost else "") + join(entry.replicas, owner=True),
             join(entry.replicas, owner=False),
         )
         for entry in partitions
@@ -219,7 +217,9 @@ def format_ring(view: DescribeRingResponse, partitions: Sequence[Partition]) -> 
     lines = [f"Keyspace: {escape_unprintable(view.keyspace)}", f"Replication factor: {factor}", ""]
     lines += format_table([header, *rows]) if rows else ["Every partition is complete on its owners, and they are up."]
     warnings = [f"Note: {warning}" for warning in list_ring_warnings(view)]
-    return "\n".join(lines + [""] * bool(warnings) + warnings)
+    if warnings:
+        lines += ["", *warnings]
+    return "\n".join(lines)
 
 
 @node_command(

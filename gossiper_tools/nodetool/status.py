@@ -58,7 +58,7 @@ class StatusView:
         return sum(member.alive for member in self.members)
 
 
-def format_status(view: StatusView, *, color: bool = False, width: int | None = None) -> str:
+def format_status(view: StatusView, *, color: bool, width: int | None) -> str:
     """Return the text of ``status`` in Cassandra's layout: one table per data center, all with the same column widths.
 
     The cluster name is added at the top. Columns are dropped if the tables are wider than ``width``.

@@ -21,11 +21,10 @@ from gossiper_tools.nodetool.errors import (
 )
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.progress import ProgressDisplay, open_display
-from gossiper_tools.nodetool.render import format_endpoints, to_single_line
+from gossiper_tools.nodetool.render import format_count, format_endpoints, to_single_line
 from gossiper_tools.nodetool.ring import (
     describe_wait,
     format_adoption,
-    format_count,
     format_partition_numbers,
     list_unadopted_members,
 )

@@ -52,9 +52,9 @@ def why(options: Options, endpoint: str) -> int:
     text = "\n".join(map(escape_unprintable, response.text.splitlines()))
     summary = " ".join(text.partition("\n\n")[0].split())
     if known_endpoints:
-        names = escape_unprintable(", ".join(known_endpoints[:_LISTED_ENDPOINTS_MAX])) + ", ..." * (
-            len(known_endpoints) > _LISTED_ENDPOINTS_MAX
-        )
+        names = escape_unprintable(", ".join(known_endpoints[:_LISTED_ENDPOINTS_MAX]))
+        if len(known_endpoints) > _LISTED_ENDPOINTS_MAX:
+            names += ", ..."
         # A name without a port is more likely to be a typo than a node that has not joined yet.
         text = f"{text}\n\n" if ":" in endpoint else f"Unknown endpoint {endpoint!r}. "
         text += f"Known endpoints: {names}"
