@@ -126,8 +126,9 @@ def wait_until(condition: Callable[[], object], message: str, seconds_max: float
     while not condition():
         if time.monotonic() > deadline:
             load, processors = os.getloadavg()[0], os.cpu_count() or 1
-            busy_hint = f"; this machine is busy (load {load:.0f}, {processors} processors), try again later"
-            raise ChildError(f"timed out after {seconds_max:g} s: {message}{busy_hint * (load > 1.5 * processors)}")
+            if load > 1.5 * processors:
+                message += f"; this machine is busy (load {load:.0f}, {processors} processors), try again later"
+            raise ChildError(f"timed out after {seconds_max:g} s: {message}")
         time.sleep(_POLL_INTERVAL_SECONDS)
 
 

@@ -115,8 +115,8 @@ def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
     """Report each node that exits. Return exit status 1 once all nodes have exited."""
     running_nodes = list(nodes)
     while running_nodes:
-        exited_nodes = [node for node in running_nodes if not node.is_running]
-        running_nodes = [node for node in nodes if node.is_running]
+        previous_nodes, running_nodes = running_nodes, [node for node in nodes if node.is_running]
+        exited_nodes = [node for node in previous_nodes if node not in running_nodes]
         for node in exited_nodes:
             click.echo(f"{node.name} {_describe_exit(node.wait())}; its log is {node.log_path}", err=True)
             if running_nodes:
@@ -128,7 +128,9 @@ def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
 
 def _listen(page: ClusterPage, base_port: int | None) -> WebListener:
     """Serve the page on the default port or ``base_port + 300``, falling back to a free port."""
-    port = WEB_PORT if base_port is None else base_port and base_port + 300
+    if base_port == 0:
+        return WebListener(page, "0")
+    port = WEB_PORT if base_port is None else base_port + 300
     try:
         return WebListener(page, str(port))
     except ListenError:

@@ -68,6 +68,8 @@ class Demo:
         self._nodes = nodes
         self._rows = rows
         self._step_number = 0
+        self._started_nodes: Sequence[LocalNode] = ()
+        """The nodes that must be running when the next step starts."""
         self._expected_values: dict[bytes, bytes | None] = dict(rows)
         """The value that every replica must hold for each key at the end, or None if the key is deleted."""
 
@@ -76,6 +78,7 @@ class Demo:
         first, second, third = self._nodes
         self._start_step("Start three nodes")
         start_cluster(self._nodes)
+        self._started_nodes = self._nodes
         self._show_nodetool(first, "status")
 
         self._start_step("Load the Unicode database")
@@ -84,6 +87,7 @@ class Demo:
 
         self._start_step(f"Kill {third.name}")
         third.kill()
+        self._started_nodes = (first, second)
         killed_at = time.monotonic()
         wait_until(
             lambda: first.alive_count() == second.alive_count() == 2,
@@ -101,6 +105,7 @@ class Demo:
         self._start_step(f"Restart {third.name}")
         generation = third.ready["generation"]
         third.start()
+        self._started_nodes = self._nodes
         wait_until(lambda: all(node.alive_count() == 3 for node in self._nodes), "the nodes do not see each other")
         if third.ready["generation"] <= generation:
             raise DemoError(f"{third.name} restarted without a new generation")
@@ -191,8 +196,8 @@ class Demo:
         return result.stdout
 
     def _start_step(self, title: str) -> None:
-        for node in self._nodes[: 3 if self._step_number else 0]:
-            if self._step_number not in (3, 4) and not node.is_running:
+        for node in self._started_nodes:
+            if not node.is_running:
                 raise ChildError(f"{node.name} exited unexpectedly; its log ends with:\n{node.read_log_tail()}")
         self._step_number += 1
         self._console.print(f"\n{self._step_number}. {title}", style="bold cyan")
@@ -209,15 +214,12 @@ def _parse_summary_value(label: str, lines: Sequence[str]) -> int:
     return -1
 
 
-def run_demo(*, interval_seconds: float, rows: int) -> int:
+def run_demo(*, interval_seconds: float, rows: int) -> None:
     """Run the demo in a temporary directory.
 
     Args:
         interval_seconds: The gossip interval.
         rows: The number of rows to load.
-
-    Returns:
-        The exit status.
 
     Raises:
         DemoError: A step failed. The directory is kept for inspection.
@@ -244,4 +246,3 @@ def run_demo(*, interval_seconds: float, rows: int) -> int:
         raise
     stop_cluster(nodes)
     shutil.rmtree(directory)
-    return 0
