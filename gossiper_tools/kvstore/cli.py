@@ -170,8 +170,9 @@ def serve(
     The exit status is 0 after a shutdown or a decommission, and 1 if the node has failed or was removed.
     """  # noqa: DOC501 - This docstring is the --help text.
     overrides = {key: value for key, value in options.items() if value not in (None, ())}
-    if "seeds" in overrides:
-        overrides["seeds"] = [seed.strip() for text in overrides["seeds"] for seed in text.split(",") if seed.strip()]
+    for key, value in overrides.items():
+        if isinstance(value, tuple):
+            overrides[key] = [item.strip() for text in value for item in text.split(",") if item.strip()]
     if config_path is None and "data_dir" not in overrides:
         raise click.UsageError("Missing option --data-dir", click.get_current_context())
     configure_logging(log_level, log_format)

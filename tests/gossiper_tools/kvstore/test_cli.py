@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from commands import CommandResult
@@ -213,3 +214,10 @@ def test_escaped_bytes_are_one_printable_line(content: bytes) -> None:
     text = escape_bytes(content)
     assert text.isprintable()
     assert len(text.splitlines()) <= 1
+
+
+def test_serve_splits_list_options_at_commas(run: Run, tmp_path: Path) -> None:
+    with patch("gossiper_tools.kvstore.serve.run_node") as run_node, patch(f"{main.__module__}.configure_logging"):
+        result = run("serve", f"--data-dir={tmp_path}", "--web-hosts=a.example,b.example", "--web-hosts=c.example")
+    assert (result.status, result.err) == (0, "")
+    assert run_node.call_args.args[0].web_hosts == ("a.example", "b.example", "c.example")
