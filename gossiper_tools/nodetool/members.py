@@ -63,7 +63,9 @@ class Member:
         state = None if self.ring_member is None else get_enum_name(self.ring_member, "state")
         if state is not None and state != "unknown":
             return state[0].upper(), state
-        return _STATE_LABELS.get("BOOT" if self.is_newcomer else self.status, ("?", "unknown"))
+        # A replaced node that was started again and rejected is not in the ring either, but it will never join.
+        is_joining = self.is_newcomer and self.alive
+        return _STATE_LABELS.get("BOOT" if is_joining else self.status, ("?", "unknown"))
 
     @property
     def alive(self) -> bool:

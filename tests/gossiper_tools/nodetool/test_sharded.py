@@ -169,6 +169,11 @@ async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
     assert len(node.roster.members) == 1
     assert states == {node.gossiper.endpoint: "normal", endpoint: "joining"}
 
+    # Gossip also keeps such an entry for a replaced node that was started again and rejected.
+    await cluster.stop(cluster.nodes[1])
+    await wait_until(lambda: not node.gossiper.is_alive(endpoint))
+    assert f"DN  {endpoint}" in (await cluster.run(node, "status")).out
+
 
 @pytest.mark.slow
 async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster) -> None:
