@@ -375,8 +375,8 @@ class GossipEngine:
             self._wake_at = math.inf
         due = self.rumours.due
         if not self.stopped:
-            due = min(due, self.detection.due, self.catch_up.due, self.lifecycle.due)
-            due = min(due, self.leadership.due, self.scheduler.due)
+            due = min(due, self.detection.due, self.catch_up.due, self.lifecycle.timer.due)
+            due = min(due, self.leadership.timer.due, self.scheduler.timer.due)
         if due >= self._wake_at:
             return []
         self._wake_at = due

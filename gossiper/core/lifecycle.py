@@ -16,7 +16,8 @@ from typing import Final
 
 from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
+from gossiper.core.timer import Timer
+from gossiper.core.versions import to_wait_seconds
 
 #: How long a joining node whose peers have all disappeared waits for others.
 ALONE_INTERVALS: Final = 10
@@ -80,12 +81,12 @@ class Lifecycle:
 
     Attributes:
         phase: The current phase.
-        due: The monotonic time at which the phase may change by itself.
+        timer: The time at which the phase may change by itself.
     """
 
     def __init__(self, state: ClusterState, local: LocalEndpoint) -> None:
         self.phase = Phase.SEARCHING
-        self.due = math.inf
+        self.timer = Timer(state.table)
         self._state, self._local = state, local
         self._search_until = math.inf
         self._sync_until = math.inf
@@ -140,7 +141,7 @@ class Lifecycle:
     def update(self) -> None:
         """Make the transitions that follow from the view and the time."""
         local, has_peers = self._state.table.local, bool(self._state.peers.live)
-        self.due = math.inf
+        self.timer.clear()
         if has_peers and (local.is_convicted or not self.was_reached):
             seconds = self._wait(REFUTATION_INTERVALS if local.is_convicted else UNREACHED_INTERVALS)
             self._unreachable_at = min(self._unreachable_at, self._state.now.monotonic + seconds)
@@ -148,25 +149,19 @@ class Lifecycle:
             self._unreachable_at = math.inf
         if self.phase is Phase.ALONE or self.phase is Phase.JOINING:
             self._update_joining(has_peers=has_peers)
-        self.apply(Progress.UNREACHABLE if self._has_come(self._unreachable_at) else Progress.REACHABLE)
+        self.apply(Progress.UNREACHABLE if self.timer.has_come(self._unreachable_at) else Progress.REACHABLE)
 
     def _update_joining(self, *, has_peers: bool) -> None:
         if not has_peers:
-            if self._has_come(self._search_until):
+            if self.timer.has_come(self._search_until):
                 self.apply(Progress.SEARCH_OVER)
             return
         self.apply(Progress.PEER_FOUND)
         if not self.was_reached:
             return
         has_all_states = self._has_exchanged and all(member.states_version for member in self._state.peers.absent)
-        if has_all_states or self._has_come(self._sync_until):
+        if has_all_states or self.timer.has_come(self._sync_until):
             self.apply(Progress.ADMITTED)
-
-    def _has_come(self, time: float) -> bool:
-        if self._state.now.monotonic + TIMER_TOLERANCE_SECONDS >= time:
-            return True
-        self.due = min(self.due, time)
-        return False
 
     def _wait(self, intervals: int) -> float:
         return to_wait_seconds(intervals, self._state.table.local.interval_seconds)

@@ -44,7 +44,7 @@ from gossiper.core.jobs.records import Outcome, RunRecord, RunRecords
 from gossiper.core.jobs.schedule import CronSchedule, Schedule, to_datetime
 from gossiper.core.member import NEVER
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
+from gossiper.core.timer import Timer
 from gossiper.limits import TOKEN_MAX
 
 #: The delays before the second and the third attempt of a period.
@@ -108,7 +108,7 @@ class Scheduler:
 
     Attributes:
         records: The latest run of each job in the cluster.
-        due: The monotonic time at which :meth:`step` must be called, even if nothing else happens.
+        timer: The time at which :meth:`step` must be called, even if nothing else happens.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Scheduler:
         self._state, self._local, self._leadership = state, local, leadership
         self.records = RunRecords(state)
         self.records.merge(saved)
-        self.due = math.inf
+        self.timer = Timer(state.table)
         self._jobs: dict[str, _Job] = {}
         self._saved = self.records.highest
         """The records that were last sent to the disk."""
@@ -177,10 +177,10 @@ class Scheduler:
 
     def step(self, *, have_leaders_changed: bool) -> list[Effect]:
         """Advance the jobs, publish and save the records, and return the effects."""
-        is_time = self.due <= self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
-        if not (self._needs_step or have_leaders_changed or is_time):
+        if not (self._needs_step or have_leaders_changed or self.timer.has_fired):
             return []
-        self._needs_step, self._needs_exchange, self.due = False, False, math.inf
+        self._needs_step, self._needs_exchange = False, False
+        self.timer.clear()
         effects: list[Effect] = []
         for job in self._jobs.values():
             if job.run is not None:
@@ -195,7 +195,7 @@ class Scheduler:
 
     def take_exchange_peers(self) -> tuple[str, ...]:
         """Return the peers with which this node exchanges digests now, because a run needs a current view."""
-        if not self._needs_exchange or not self._has_come(self._exchange_at):
+        if not self._needs_exchange or not self.timer.has_come(self._exchange_at):
             return ()
         self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
         return self._state.overlay.neighbors[:FANOUT] or self._leadership.contact.returning_peers
@@ -224,13 +224,6 @@ class Scheduler:
             if job.run is not None and job.run.stage is _Stage.ANNOUNCING and not job.run.version:
                 job.run.version = local.states_version
 
-    def _has_come(self, time: float) -> bool:
-        """Return True if the monotonic ``time`` has come, and otherwise schedule a step for it."""
-        if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
-            return True
-        self.due = min(self.due, time)
-        return False
-
     def _has_current_view(self) -> bool:
         """Return True if the view is current, and otherwise request the exchanges that make it so."""
         if self._leadership.contact.is_view_current:
@@ -249,14 +242,14 @@ class Scheduler:
         # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
         if last is not None and last.outcome == Outcome.RUNNING:
             return self._record_loss(job, last) if self._has_current_view() else []
-        if not (self._has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
+        if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
             return []
         if attempt.outcome == Outcome.SCHEDULED:
             self.records.merge({job.role: attempt})
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
-        self.due = min(self.due, job.run.deadline)
+        self.timer.wake_at(job.run.deadline)
         return [*self._report_missed_periods(job, last), SaveRecords({job.role: attempt})]
 
     def _find_start_time(self, job: _Job, last: RunRecord | None, attempt: RunRecord) -> float:
@@ -275,7 +268,7 @@ class Scheduler:
         now = self._state.now
         if not job.period[0] <= now.wall_ms < job.period[1]:
             job.period = job.schedule.find_period(now.wall_ms)
-        self.due = min(self.due, now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
+        self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
         start_ms, end_ms = job.period
         if last is None or last.token >= token or last.next_ms == end_ms:
             return last
@@ -306,7 +299,7 @@ class Scheduler:
         """Record that an earlier leader has not finished its attempt."""
         is_stable = not last.next_ms and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
-        self.due = self._state.now.monotonic
+        self.timer.wake_at(self._state.now.monotonic)
         return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
 
     def _report_missed_periods(self, job: _Job, last: RunRecord | None) -> list[Effect]:
@@ -330,7 +323,7 @@ class Scheduler:
 
     def _advance(self, job: _Job, run: _Run) -> list[Effect]:
         if run.stage is _Stage.ENDING:
-            if self._has_come(run.deadline):
+            if self.timer.has_come(run.deadline):
                 # A thread cannot be cancelled, so only another member can run the job until it returns.
                 run.deadline = math.inf
                 self._leadership.set_suspended(job.role, is_suspended=True)
@@ -349,7 +342,7 @@ class Scheduler:
         """Wait until the record is on disk and on a peer, and then execute the run."""
         self._needs_step = True  # Any reply may be the acknowledgment.
         if run.stage is _Stage.SAVING:
-            if not self._has_come(run.deadline):
+            if not self.timer.has_come(run.deadline):
                 return []
             self.records.merge({job.role: run.record})
             self._enter(run, _Stage.ANNOUNCING, RECORD_WAIT_SECONDS)
@@ -358,7 +351,7 @@ class Scheduler:
             return []
         peers = self._state.peers.live
         is_acknowledged = not peers or any(0 < run.version <= peer.acked_local_version for peer in peers)
-        if not (is_acknowledged or self._has_come(run.deadline)):
+        if not (is_acknowledged or self.timer.has_come(run.deadline)):
             return []
         # The wait may have been long enough for a pause or a partition.
         return self._execute(job, run) if self._leadership.may_start_work(job.role) and self._has_current_view() else []
@@ -381,7 +374,7 @@ class Scheduler:
             elif last is not None and last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
                 run.record = run.record._replace(attempt=last.attempt, revision=min(last.revision + 1, TOKEN_MAX))
             self.records.merge({job.role: run.record})
-        return self._end(job, run, Outcome.TIMED_OUT) if self._has_come(run.deadline) else []
+        return self._end(job, run, Outcome.TIMED_OUT) if self.timer.has_come(run.deadline) else []
 
     def _end(self, job: _Job, run: _Run, outcome: Outcome) -> list[Effect]:
         self._enter(run, _Stage.ENDING, STUCK_SECONDS)
@@ -389,7 +382,7 @@ class Scheduler:
 
     def _enter(self, run: _Run, stage: _Stage, seconds: float) -> None:
         run.stage, run.deadline = stage, self._state.now.monotonic + seconds
-        self.due = min(self.due, run.deadline)
+        self.timer.wake_at(run.deadline)
 
     def _interrupt(self, job: _Job, run: _Run) -> list[Effect]:
         if run.stage is _Stage.EXECUTING:

@@ -40,7 +40,8 @@ from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, ViewRequest
 from gossiper.core.roles import ROLE_KEY, Claim, format_rows, is_valid_role, read_claims
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
+from gossiper.core.timer import Timer
+from gossiper.core.versions import to_wait_seconds
 from gossiper.limits import TOKEN_MAX
 
 #: The largest random step that is added to a token. Without it, both sides of a partition would choose the same token
@@ -91,7 +92,7 @@ class Leadership:
 
     Attributes:
         leaders: The current leader of each role that has one.
-        due: The monotonic time at which :meth:`step` must be called, even if nothing else happens.
+        timer: The time at which :meth:`step` must be called, even if nothing else happens.
     """
 
     def __init__(
@@ -99,12 +100,12 @@ class Leadership:
     ) -> None:
         self._state, self._local, self._lifecycle, self._rng = state, local, lifecycle, rng
         self.contact = Contact(state, min_members)
-        self._polls = Polls(state)
+        self.timer = Timer(state.table)
+        self._polls = Polls(state, self.timer)
         self._phase = lifecycle.phase
         self._interval_seconds = local.interval_ms / 1000
         self._return_seconds = to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
         self.leaders: dict[str, Leader] = {}
-        self.due = math.inf
         self._job_roles: set[str] = set()
         self._suspended_roles: set[str] = set()
         """The roles whose job cannot run on this member at present."""
@@ -181,7 +182,7 @@ class Leadership:
             self._needs_step = True
 
     def _wake(self) -> None:
-        self.due = self._state.now.monotonic
+        self.timer.wake_at(self._state.now.monotonic)
 
     def handle_events(self, events: Iterable[Event]) -> None:
         """Update the known claims from changes to the cluster view."""
@@ -229,7 +230,8 @@ class Leadership:
         """Make or withdraw the local claims that are due, and return the changes of leaders and other effects."""
         if not self._is_step_due():
             return [], []
-        self._needs_step, self._phase, self.due = False, self._lifecycle.phase, math.inf
+        self._needs_step, self._phase = False, self._lifecycle.phase
+        self.timer.clear()
         self._update_candidacies()
         running_claims = self._find_running_claims()
         effects: list[Effect] = []
@@ -237,14 +239,12 @@ class Leadership:
             effects += self._decide(role, candidacy, running_claims.get(role, {}))
             effects += self._report_idle_leaders(role, running_claims.get(role, {}))
         effects += self._polls.send()
-        self.due = min(self.due, self._polls.due)
         self._publish_claims()
         return self._name_leaders(running_claims), effects
 
     def _is_step_due(self) -> bool:
         is_stopping = self._local.stopped and bool(self.leaders)
-        is_time = self.due <= self._state.now.monotonic + TIMER_TOLERANCE_SECONDS
-        return self._needs_step or is_stopping or is_time or self._phase is not self._lifecycle.phase
+        return self._needs_step or is_stopping or self.timer.has_fired or self._phase is not self._lifecycle.phase
 
     def _update_candidacies(self) -> None:
         table = self._state.table
@@ -279,7 +279,7 @@ class Leadership:
         # The cluster does not convict a member because of one bad link.
         if member.is_convicted or not self._state.peers.is_running(member):
             return False
-        self.due = min(self.due, self._state.peers.get_running_until(member))
+        self.timer.wake_at(self._state.peers.get_running_until(member))
         return True
 
     def _decide(self, role: str, candidacy: _Candidacy, rivals: Mapping[Member, Claim]) -> list[Effect]:
@@ -313,7 +313,7 @@ class Leadership:
         if self._lifecycle.phase is not Phase.MEMBER:
             return "the other members cannot reach this one"
         # A job that blocks the event loop would otherwise cost its member the role, and be cancelled again and again.
-        if not self._is_serving(local) and self._has_come(candidacy.busy_until):
+        if not self._is_serving(local) and self.timer.has_come(candidacy.busy_until):
             reason = self._state.table.get_view(local).health_reason
             return f"this member is not serving: {reason}" if reason else ""
         return self.contact.describe_missing_members() or None
@@ -327,7 +327,7 @@ class Leadership:
         # The missing members may only have exited, which the first answers show.
         started_at = self._state.now.monotonic - tally.age_seconds
         wait_seconds = to_wait_seconds(POLL_WAIT_INTERVALS, self._interval_seconds)
-        if tally.is_won or not self._has_come(started_at + wait_seconds):
+        if tally.is_won or not self.timer.has_come(started_at + wait_seconds):
             return None
         return f"it reaches only {tally.supporters} of the {tally.voters} recent members"
 
@@ -354,7 +354,7 @@ class Leadership:
         # The rest of the rival's side may still be on its way back.
         candidacy.contested_since = min(candidacy.contested_since, self._state.now.monotonic)
         may_win = 2 * rival_size < min(counts.known, counts.running + rival_size - 1)
-        if may_win and not self._has_come(candidacy.contested_since + self._return_seconds):
+        if may_win and not self.timer.has_come(candidacy.contested_since + self._return_seconds):
             return None
         return f"{rival.endpoint} has taken the role over"
 
@@ -364,7 +364,7 @@ class Leadership:
         if not candidacy.highest_ballot:
             intervals += FIRST_CLAIM_DELAY_INTERVALS
         settled_at = candidacy.returned_at + self._return_seconds
-        if not self._has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
+        if not self.timer.has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
         if not self._polls.tally(subject, is_leader=False).is_won:
@@ -389,7 +389,7 @@ class Leadership:
                 candidacy.reclaim_delay_intervals = 1
             candidacy.reclaim_at = now + candidacy.reclaim_delay_intervals * self._interval_seconds
             candidacy.reclaim_delay_intervals = min(2 * candidacy.reclaim_delay_intervals, RECLAIM_DELAY_INTERVALS_MAX)
-        if not self._has_come(candidacy.reclaim_at):
+        if not self.timer.has_come(candidacy.reclaim_at):
             return []
         return self._claim(role, candidacy, self._polls.count_side(self._state.table.local))
 
@@ -403,13 +403,6 @@ class Leadership:
         candidacy.highest_ballot, candidacy.contested_since = token, math.inf
         candidacy.claimed_at, candidacy.vacant_since, candidacy.reclaim_at = now.monotonic, math.inf, math.inf
         return [Count("gossiper_leadership_claims_total")]
-
-    def _has_come(self, time: float) -> bool:
-        """Return True if the monotonic ``time`` has come, and otherwise schedule a step for it."""
-        if self._state.now.monotonic >= time - TIMER_TOLERANCE_SECONDS:
-            return True
-        self.due = min(self.due, time)
-        return False
 
     # -- candidates --------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ strategy of Akka's split brain resolver.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -25,7 +24,8 @@ from gossiper.core.election.contact import MEMBER_STATUSES
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, ViewReply, ViewRequest
 from gossiper.core.state import ClusterState
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, to_wait_seconds
+from gossiper.core.timer import Timer
+from gossiper.core.versions import to_wait_seconds
 
 #: How long a silent member remains a voter. After the loss of most hosts, the survivors elect a leader this much later.
 GRACE_INTERVALS: Final = 60
@@ -65,15 +65,10 @@ class _Poll:
 
 
 class Polls:
-    """The polls in progress. A poll lasts for as long as :meth:`tally` is called before each :meth:`send`.
+    """The polls in progress. A poll lasts for as long as :meth:`tally` is called before each :meth:`send`."""
 
-    Attributes:
-        due: The monotonic time at which a voter is asked again.
-    """
-
-    def __init__(self, state: ClusterState) -> None:
-        self.due = math.inf
-        self._state = state
+    def __init__(self, state: ClusterState, timer: Timer) -> None:
+        self._state, self._timer = state, timer
         self._interval_seconds = state.table.local.interval_seconds
         self._grace_seconds = to_wait_seconds(GRACE_INTERVALS, self._interval_seconds)
         self._polls: dict[str, _Poll] = {}
@@ -130,7 +125,7 @@ class Polls:
     def send(self) -> list[Effect]:
         """End the polls that were not tallied since the last call, and return the requests that are due."""
         self._polls = {subject: poll for subject, poll in self._polls.items() if subject in self._needed_subjects}
-        self._needed_subjects, self.due = set(), math.inf
+        self._needed_subjects = set()
         effects: list[Effect] = []
         for subject, poll in self._polls.items():
             effects += self._send_requests(subject, poll)
@@ -143,10 +138,7 @@ class Polls:
         effects: list[Effect] = []
         # Every voter is asked once before any is asked again.
         for member in sorted(members, key=lambda member: poll.ask_at.get(member, NEVER)):
-            ask_at = poll.ask_at.get(member, NEVER)
-            if ask_at > self._state.now.monotonic + TIMER_TOLERANCE_SECONDS:
-                self.due = min(self.due, ask_at)
-            elif len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
+            if self._timer.has_come(poll.ask_at.get(member, NEVER)) and len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
                 self._in_flight[subject, member.endpoint] = poll, member
                 effects.append(Send(member.endpoint, ViewRequest(self._state.sender, subject)))
         return effects
