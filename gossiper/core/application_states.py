@@ -71,11 +71,18 @@ MANAGED_KEYS: Final = frozenset(
 KEY_SYNTAX: Final = f"a lowercase letter followed by letters, digits or ._:/-, and at most {KEY_BYTES_MAX} bytes"
 _USER_KEY_PATTERN: Final = re.compile(r"[a-z][a-zA-Z0-9._:/-]*")
 _LIBRARY_KEY_PATTERN: Final = re.compile(r"[A-Z][A-Z0-9_]*")
+#: A generation or a time in a value. At most 18 digits keep it below 2**62.
+_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 
 
 def is_valid_key(key: str) -> bool:
     """Return True if ``key`` has the syntax of an application state key."""
     return (_USER_KEY_PATTERN.fullmatch(key) or _LIBRARY_KEY_PATTERN.fullmatch(key)) is not None
+
+
+def is_valid_number(text: str) -> bool:
+    """Return True if ``text`` can be a generation or a time in a value."""
+    return _NUMBER_PATTERN.fullmatch(text) is not None
 
 
 # -- STATUS ------------------------------------------------------------------------------------------------------------
@@ -166,7 +173,7 @@ def parse_expiry_ms(value: str, wall_seconds: float) -> int:
     result, because an expiry that is recomputed each time never arrives (CASSANDRA-5216).
     """
     last_part = value.rpartition(",")[2]
-    if last_part.isascii() and last_part.isdigit() and len(last_part) < 19:
+    if is_valid_number(last_part):
         return min(int(last_part), round((wall_seconds + GONE_EXPIRE_SECONDS_MAX) * 1000))
     return round((wall_seconds + GONE_EXPIRE_SECONDS) * 1000)
 
@@ -175,8 +182,6 @@ def parse_expiry_ms(value: str, wall_seconds: float) -> int:
 
 #: The maximum size of REPLACES. It holds a chain of 21 replacements, beyond which the oldest entries are dropped.
 REPLACES_BYTES_MAX: Final = 1024
-#: The maximum number of digits in a generation, which keeps it below 2**62.
-_GENERATION_DIGITS_MAX: Final = 18
 
 
 class ReplacedNode(NamedTuple):
@@ -195,7 +200,7 @@ def parse_replaces(value: str | None) -> tuple[ReplacedNode, ...]:
     nodes = []
     for part in (value or "").split(";"):
         host_id, _, generation = part.partition(",")
-        if host_id and generation.isascii() and generation.isdigit() and len(generation) <= _GENERATION_DIGITS_MAX:
+        if host_id and is_valid_number(generation):
             nodes.append(ReplacedNode(host_id, int(generation)))
     return tuple(nodes)
 

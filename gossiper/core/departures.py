@@ -21,6 +21,7 @@ from gossiper.core.application_states import (
     GONE_STATUSES,
     ApplicationState,
     Status,
+    is_valid_number,
     parse_expiry_ms,
     parse_status,
 )
@@ -107,4 +108,4 @@ class Departures:
 
 def parse_rejoined(value: str | None) -> int:
     """Return the generation in a REJOINED value, or 0 if there is none."""
-    return int(value) if value and value.isascii() and value.isdigit() and len(value) < 19 else 0
+    return int(value) if value and is_valid_number(value) else 0

@@ -168,6 +168,11 @@ class EndpointState:
     """The Unix time of the last conviction, or 0."""
 
     @property
+    def is_admitted(self) -> bool:
+        """Whether the verdict is an admission."""
+        return self.verdict % 2 == 1
+
+    @property
     def latest_version(self) -> int:
         """The highest version that appears anywhere in this state."""
         return max(self.states_version, self.gc_version, *(value.version for _, value in self.values), 0)

@@ -57,7 +57,7 @@ class Retention:
         if status in GONE_STATUSES or not self._is_overdue(state, now):
             return True
         # A wrong clock on either side makes a live member look overdue, so any evidence that it runs overrides the age.
-        is_admitted = state.verdict % 2 == 1 and status not in STOPPED_STATUSES
+        is_admitted = state.is_admitted and status not in STOPPED_STATUSES
         if is_admitted or sender == state.endpoint or heartbeat > first_heartbeat:
             return True
         self._overdue_heartbeats[state.endpoint] = first_heartbeat

@@ -39,8 +39,7 @@ class SavedMaps:
         """Publish the keys that the local state lacks."""
         local = self._state.table.local
         missing = {key: name for key, name in self._names.items() if local.get(key) is None}
-        # Nothing can be published while gossip is disabled, or after a final status such as LEFT.
-        if not missing or self._local.stopped or local.is_stopped:
+        if not missing or not self._local.can_publish:
             return []
         try:
             self._local.publish_managed(missing)

@@ -218,7 +218,7 @@ class Scheduler:
             return
         self._led_roles = led_roles
         value = self.records.build_value(led_roles)
-        if value != local.get(ApplicationState.JOB_RUNS) and not (self._local.stopped or local.is_stopped):
+        if value != local.get(ApplicationState.JOB_RUNS) and self._local.can_publish:
             self._local.publish_managed({ApplicationState.JOB_RUNS: value})
         for job in self._jobs.values():
             if job.run is not None and job.run.stage is _Stage.ANNOUNCING and not job.run.version:

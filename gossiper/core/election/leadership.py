@@ -444,7 +444,7 @@ class Leadership:
             if claim != Claim() and role not in self._suspended_roles:  # The key "role" shows a plain candidacy.
                 claims[role] = claim
         value = format_rows(claims)
-        if value != local.get(ApplicationState.LEADERSHIP) and not (self._local.stopped or local.is_stopped):
+        if value != local.get(ApplicationState.LEADERSHIP) and self._local.can_publish:
             self._local.publish_managed({ApplicationState.LEADERSHIP: value})
 
     def _name_leaders(self, running_claims: Mapping[str, Mapping[Member, Claim]]) -> list[LeaderChanged]:

@@ -108,6 +108,11 @@ class LocalEndpoint:
         """The current status of this node."""
         return self._state.table.local.status
 
+    @property
+    def can_publish(self) -> bool:
+        """Whether gossip is running, and this generation has not published a final status such as LEFT."""
+        return not (self.stopped or self._has_stopped())
+
     def values(self) -> dict[str, str | None]:
         """Return the published values, excluding deleted and expired ones."""
         view = self._state.table.get_view(self._state.table.local)
@@ -145,12 +150,12 @@ class LocalEndpoint:
 
     def handle_generation_persisted(self, generation: int) -> None:
         """Switch to ``generation`` now that it has been written to disk. That refutes any departure too."""
-        if generation > self.generation and self._can_resume():
+        if generation > self.generation and self.can_publish:
             self.resume(generation, {ApplicationState.REJOINED: str(generation)})
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""
-        if event.generation != self._pending_generation or not self._can_resume():
+        if event.generation != self._pending_generation or not self.can_publish:
             return []
         wait_seconds = PERSIST_RETRY_INTERVALS * self.interval_ms / 1000
         self._next_persist_at = self._state.now.monotonic + wait_seconds
@@ -165,13 +170,10 @@ class LocalEndpoint:
         if self._state.now.monotonic < self._next_persist_at:
             return []
         self._next_persist_at = math.inf
-        if self._pending_generation <= self.generation or not self._can_resume():
+        if self._pending_generation <= self.generation or not self.can_publish:
             return []
         self._last_persist_at = self._state.now.monotonic
         return [PersistGeneration(self._pending_generation)]
-
-    def _can_resume(self) -> bool:
-        return not self.stopped and self.status not in STOPPED_STATUSES
 
     def _request_new_generation(self, seen_generation: int, reason: str) -> list[Effect]:
         self._pending_generation = seen_generation + GENERATION_STEP
@@ -250,8 +252,7 @@ class LocalEndpoint:
             self._rival_heartbeat, self._rival_heartbeat_at = heartbeat, now
         if parse_status(claim.get(ApplicationState.STATUS)) in STOPPED_STATUSES:
             return False
-        is_admitted = claim.verdict % 2 == 1
-        return is_admitted or now - self._rival_heartbeat_at < RUNNING_INTERVALS * claim.interval_ms / 1000
+        return claim.is_admitted or now - self._rival_heartbeat_at < RUNNING_INTERVALS * claim.interval_ms / 1000
 
     def supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
         """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
