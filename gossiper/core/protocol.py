@@ -41,8 +41,8 @@ def find_reply_failure(state: ClusterState, event: ReplyReceived) -> SendFailed 
     return None
 
 
-def check_protocol_version(sender: Sender) -> int:
-    """Return the highest protocol version that both this node and ``sender`` support.
+def check_protocol_version(sender: Sender) -> None:
+    """Check that this node and ``sender`` support a common protocol version.
 
     Raises:
         PeerProtocolError: If there is no such version, or the message is written in a version that this node lacks.
@@ -54,7 +54,7 @@ def check_protocol_version(sender: Sender) -> int:
     elif not PROTOCOL_VERSION_MIN <= sender.protocol_version <= PROTOCOL_VERSION:
         advice = f"the message is written in version {sender.protocol_version}, so resend it in {common_version}"
     else:
-        return common_version
+        return
     # Later versions parse the start of this text, which is therefore part of the protocol.
     raise PeerProtocolError(
         "protocol_version",

@@ -102,10 +102,6 @@ class SavedPeers:
         self._endpoints: dict[str, str] = {}
         """The endpoint of each saved peer, by host id."""
 
-    def __len__(self) -> int:
-        """Return the number of saved peers."""
-        return len(self._peers)
-
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
         """Add the unexpired peers that have a host id and a generation, keeping the newest one for each host id."""
         for peer in peers:

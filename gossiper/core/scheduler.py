@@ -126,11 +126,6 @@ class Scheduler:
         self._exchange_at = NEVER
         self._needs_step = True
 
-    @property
-    def roles(self) -> list[str]:
-        """The roles for which this node has a job or knows a candidate."""
-        return sorted({*self._jobs, *self._leadership.list_roles()})
-
     # -- input -------------------------------------------------------------------------------------------------------
 
     def handle_events(self, events: Iterable[Event]) -> None:

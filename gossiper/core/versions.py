@@ -35,8 +35,8 @@ class Now(NamedTuple):
 
 
 def to_wait_seconds(intervals: int, interval_seconds: float) -> float:
-    """Return the length of a wait for a peer, which is at least ``WAIT_SECONDS_MIN`` unless it is 0."""
-    return max(WAIT_SECONDS_MIN, intervals * interval_seconds) if intervals else 0.0
+    """Return the length of a wait for a peer, which is at least ``WAIT_SECONDS_MIN``."""
+    return max(WAIT_SECONDS_MIN, intervals * interval_seconds)
 
 
 def version_of(tick: int, counter: int) -> int:

@@ -97,7 +97,7 @@ class JobReport:
 def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
     """Return a report for each role that has a candidate, sorted by role."""
     records, reports = engine.scheduler.records, []
-    for role in engine.scheduler.roles:
+    for role in engine.leadership.list_roles():
         report = JobReport(role, engine.leadership.leaders.get(role))
         if (record := records.highest.get(role)) is not None:
             report = _describe_run(report, record, now.wall - (now.monotonic - records.changed_at[role]), now)

@@ -242,8 +242,8 @@ class LocalEndpoint:
                 f"this node is still running, but an operator removed it via the node with host id {removed_by}. To "
                 "remove it permanently, run `nodetool decommission` on it"
             )
-            return self.supersede_generation(claim.generation, reason)
-        return self.supersede_generation(claim.generation)
+            return self._supersede_generation(claim.generation, reason)
+        return self._supersede_generation(claim.generation)
 
     def _is_rival_running(self, claim: EndpointState) -> bool:
         """Return False if the other node at this address has ended. Peers would never probe this one in its place."""
@@ -254,12 +254,10 @@ class LocalEndpoint:
             return False
         return claim.is_admitted or now - self._rival_heartbeat_at < RUNNING_INTERVALS * claim.interval_ms / 1000
 
-    def supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
+    def _supersede_generation(self, seen_generation: int, reason: str = "") -> list[Effect]:
         """Request a generation higher than ``seen_generation``, the one that peers have recorded for this node."""
         if seen_generation <= max(self.generation, self._pending_generation - GENERATION_STEP):
             return []
-        if seen_generation > self._state.table.generation_max:
-            return [Count("gossiper_refused_entries_total", "invalid_generation")]
         return self._request_new_generation(
             seen_generation, reason or f"peers have recorded generation {seen_generation} for this node"
         )

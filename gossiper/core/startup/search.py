@@ -175,7 +175,7 @@ class Search:
         if syn.as_of_ms in self._looped_syns_ms:
             self.targets.record_self_contact(peer)
             return []
-        self.targets.record_reply(peer)
+        self.targets.end_call(peer)
         if endpoint == state.endpoint:
             detail = f"another starting node also advertises {endpoint}"
             return self._handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))

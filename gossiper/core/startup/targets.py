@@ -141,11 +141,8 @@ class Targets:
 
     # -- outcomes ----------------------------------------------------------------------------------------------------
 
-    def record_reply(self, peer: str) -> None:
-        """Record that another node has replied to a call."""
-        self._end_call(peer)
-
-    def _end_call(self, peer: str) -> None:
+    def end_call(self, peer: str) -> None:
+        """Record that a call has failed, or that another node has replied to it."""
         self._scans_in_flight.pop(peer, None)
         # Otherwise nodes that wait for each other behind one load balancer would all give it up, and start clusters.
         self._self_contacts.pop(peer, None)
@@ -168,7 +165,7 @@ class Targets:
     def record_failure(self, failure: SendFailed) -> bool:
         """Record a failed call. Return True if the node starts without that target from now on."""
         peer = failure.peer
-        self._end_call(peer)
+        self.end_call(peer)
         self.starting.pop(peer, None)
         # No network lies between the two, so a port that does not reply in this protocol belongs to another program, or
         # to a member that is stalled. The start waits for neither, and the rounds keep calling them.

@@ -15,7 +15,8 @@ from effort import scale_for_soak
 from engine_cluster import Cluster, create_engine, make_monitored_cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, StateDriver, build_delta, list_peers
+from scripted_peers import list_peers
+from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, StateDriver, build_delta
 from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
 
 from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply

@@ -153,7 +153,7 @@ def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> 
     cluster.run(6)
     for name in (A, B):
         assert C not in cluster.get_view(name)
-        assert len(cluster.engines[name].state.saved_peers) == 0
+        assert cluster.engines[name].state.saved_peers.all() == []
 
 
 @pytest.mark.slow
