@@ -365,7 +365,7 @@ class SaveRecords:
 
 @dataclass(slots=True)
 class Stop:
-    """Stop this node immediately and without an announcement, because another node has its host id or address."""
+    """Stop this node immediately, because another node has its host id or address, or because it has departed."""
 
     reason: str
 

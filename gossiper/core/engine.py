@@ -284,11 +284,16 @@ class GossipEngine:
                 return self._handlers.handle_failure(event)
         if isinstance(event, JobEvent):
             return self.scheduler.handle(event)
-        if isinstance(event, LeaveRequested) and not self.stopped:
-            return [*self.scheduler.prepare_shutdown(), *self._commands.handle(event)]
         if isinstance(event, Command):
-            return self._commands.handle(event)
+            return self._handle_command(event)
         return self._handle_local_event(event)
+
+    def _handle_command(self, command: Command) -> list[Effect]:
+        effects: list[Effect] = []
+        # Nothing can be published after LEFT, so a successor would take the interrupted runs for crashes.
+        if isinstance(command, LeaveRequested) and not self.stopped:
+            effects = self.scheduler.prepare_shutdown()
+        return effects + self._commands.handle(command)
 
     def _handle_local_event(self, event: EngineEvent) -> list[Effect]:
         match event:
@@ -394,14 +399,14 @@ class GossipEngine:
     def _run_round(self, late_seconds: float) -> list[Effect]:
         """Run one gossip round: push the next heartbeat, check all endpoints and exchange digests if that is due."""
         state, now, health = self.state, self.state.now.monotonic, self.health
-        paused_seconds = now - self._last_round_at
+        gap_seconds = now - self._last_round_at
         self._last_round_at = now
         self._round_due = now + self.config.interval_ms / 1000
         health.start_round(now, late_seconds)
         effects: list[Effect] = [*self.local.tick()]
         effects += self._push_heartbeat()
-        if paused_seconds > max(LOCAL_PAUSE_SECONDS, 2 * self.config.interval_ms / 1000):
-            text = f"this process was paused for {paused_seconds:.1f} s; that time does not count against its peers"
+        if gap_seconds > max(LOCAL_PAUSE_SECONDS, 2 * self.config.interval_ms / 1000):
+            text = f"this process was paused for {gap_seconds:.1f} s; that time does not count against its peers"
             effects += [Count("gossiper_local_pauses_total"), Warn("local_pause", text)]
         state.remove_expired()
         is_convicted = self.lifecycle.phase is Phase.ISOLATED and state.table.local.is_convicted
@@ -413,7 +418,7 @@ class GossipEngine:
         self._probes.start_round()
         effects += self.detection.start_round()
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
-        is_in_doubt = paused_seconds > self.detection.base_timeout_seconds / 2 or is_convicted
+        is_in_doubt = gap_seconds > self.detection.base_timeout_seconds / 2 or is_convicted
         if is_in_doubt or self.state.overlay.silent:
             self.schedule.record_difference()
         return [*effects, *self._start_exchanges(), *self._enforce_departures(), Count("gossiper_rounds_total")]
@@ -458,8 +463,10 @@ class GossipEngine:
         """Record a delay if the current event arrives after a round was due. Return True if the health score rises."""
         now, score = self.state.now.monotonic, self.health.score
         late_seconds = now - self._last_round_at - self.config.interval_ms / 1000
+        # A leader may have been replaced meanwhile, and must not start a run that its successor has made.
         if late_seconds > min(REPLACEABLE_PAUSE_SECONDS, self.detection.base_timeout_seconds / 2):
             self.leadership.contact.record_pause()
+        # Even a much shorter delay would pass for the silence of the peers.
         if now > self._round_due and not self.stopped and self.health.record_delay(self._round_due, now):
             self._round_due = math.inf  # Record each pause only once.
         return self.health.score > score
@@ -522,8 +529,10 @@ class GossipEngine:
         """Contact new seeds that are not known members at once, because they may belong to a separate cluster."""
         old_seeds = set(self.schedule.seeds)
         self._set_seeds(seeds)
+        if self.stopped:
+            return []
         strangers = [seed for seed in self.schedule.seeds if seed not in old_seeds and seed not in self.state.table]
-        count = 0 if self.stopped else min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
+        count = min(len(strangers), NEW_SEEDS_CONTACTED_MAX)
         return [self._handlers.start_exchange(seed) for seed in self._rng.sample(strangers, count)]
 
     def _set_seeds(self, seeds: tuple[str, ...]) -> None:

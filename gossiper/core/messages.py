@@ -14,7 +14,7 @@ request                  meaning                                                
 ``IndirectEchoRequest``  a request to probe other members                             ``Receipt``
 ``IndirectEchoAck``      such a member has replied                                    ``Receipt``
 ``Suspicion``            such members have not replied in time                        ``Receipt``
-``ViewRequest``          an operator asks how the receiver sees other members         ``ViewReply``
+``ViewRequest``          a query of how the receiver sees other members               ``ViewReply``
 =======================  ===========================================================  ================
 
 ``wire.codec`` encodes, decodes and validates messages.

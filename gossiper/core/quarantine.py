@@ -105,14 +105,11 @@ class SavedPeers:
     def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
         """Add the unexpired peers that have a host id and a generation, keeping the newest one for each host id."""
         for peer in peers:
-            existing_peer = self.find_by_host_id(peer.host_id)
-            if (
-                not peer.host_id
-                or not peer.generation
-                or (existing_peer and existing_peer.generation >= peer.generation)
-            ):
+            if not (peer.host_id and peer.generation):
                 continue
-            if existing_peer:
+            if existing_peer := self.find_by_host_id(peer.host_id):
+                if existing_peer.generation >= peer.generation:
+                    continue
                 self.drop(existing_peer.endpoint)
             self.drop(peer.endpoint)
             self._endpoints[peer.host_id] = peer.endpoint

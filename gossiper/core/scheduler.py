@@ -182,7 +182,7 @@ class Scheduler:
                 effects += self._advance(job, job.run)
             if job.run is None and not self._is_stopping and self._leadership.may_start_work(job.role):
                 effects += self._plan(job)
-        self._publish()
+        self._publish_if_possible()
         if self.records.highest != self._saved:
             self._saved = self.records.highest
             effects.append(SaveRecords(self._saved))
@@ -201,18 +201,20 @@ class Scheduler:
         for job in self._jobs.values():
             if job.run is not None:
                 effects += self._interrupt(job, job.run)
-        self._publish(is_urgent=True)
+        self._publish()
         self._needs_step = True
         return effects
 
-    def _publish(self, *, is_urgent: bool = False) -> None:
-        local = self._state.table.local
-        led_roles = set(filter(self._leadership.get_token, self._jobs))
+    def _publish_if_possible(self) -> None:
         # A forced version advances the heartbeat, which must not outrun the clock. Only a resignation cannot wait.
-        if self._local.next_version() is None and led_roles >= self._led_roles and not is_urgent:
-            return
-        self._led_roles = led_roles
-        value = self.records.build_value(led_roles)
+        has_resigned = not all(map(self._leadership.get_token, self._led_roles))
+        if has_resigned or self._local.next_version() is not None:
+            self._publish()
+
+    def _publish(self) -> None:
+        local = self._state.table.local
+        self._led_roles = set(filter(self._leadership.get_token, self._jobs))
+        value = self.records.build_value(self._led_roles)
         if value != local.get(ApplicationState.JOB_RUNS) and self._local.can_publish:
             self._local.publish_managed({ApplicationState.JOB_RUNS: value})
         for job in self._jobs.values():
@@ -275,20 +277,12 @@ class Scheduler:
     def _find_next_attempt(self, job: _Job, last: RunRecord | None) -> RunRecord | None:
         """Return the record of the attempt that follows ``last``, or None if the job has nothing to do."""
         now_ms, token = self._state.now.wall_ms, self._leadership.get_token(job.role)
-        (period_ms, next_ms), crash_count = job.period, 0 if last is None else last.crash_count
+        period_ms, next_ms = job.period
+        crash_count = 0 if last is None else last.crash_count
         first = RunRecord(period_ms, 1, 0, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
         if job.schedule is None:
             return None if job.finished_token == token else _continue_after(last, first)
-        # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
-        if last is None or last.period_ms < period_ms < last.next_ms:
-            is_late = isinstance(job.schedule, CronSchedule) and now_ms - period_ms > FIRST_CRON_DELAY_MS_MAX
-            return first._replace(attempt=0, outcome=Outcome.SCHEDULED) if is_late else first._replace(owed_ms=now_ms)
-        if last.period_ms < period_ms:
-            is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
-            return first._replace(owed_ms=last.owed_ms) if is_owed else first
-        if last.period_ms > period_ms or last.is_settled:
-            return None
-        return first._replace(attempt=last.attempt + 1, owed_ms=last.owed_ms)
+        return _follow_schedule(job.schedule, last, first)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Record that an earlier leader has not finished its attempt."""
@@ -449,6 +443,21 @@ def compute_delay(last: RunRecord, period_ms: int) -> float:
     if not last.next_ms and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         return RESTART_SECONDS[min(last.attempt, len(RESTART_SECONDS)) - 1]
     return seconds
+
+
+def _follow_schedule(schedule: Schedule, last: RunRecord | None, first: RunRecord) -> RunRecord | None:
+    """Return the next attempt of a periodic job, if any, given the ``first`` attempt of the current period."""
+    # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
+    if last is None or last.period_ms < first.period_ms < last.next_ms:
+        if isinstance(schedule, CronSchedule) and first.started_ms - first.period_ms > FIRST_CRON_DELAY_MS_MAX:
+            return first._replace(attempt=0, outcome=Outcome.SCHEDULED)
+        return first._replace(owed_ms=first.started_ms)
+    if last.period_ms < first.period_ms:
+        is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
+        return first._replace(owed_ms=last.owed_ms) if is_owed else first
+    if last.period_ms > first.period_ms or last.is_settled:
+        return None
+    return first._replace(attempt=last.attempt + 1, owed_ms=last.owed_ms)
 
 
 def _continue_after(last: RunRecord | None, first: RunRecord) -> RunRecord:

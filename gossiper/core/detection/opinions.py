@@ -1,4 +1,4 @@
-"""This node's answers when an operator asks all members for their views of liveness."""
+"""This node's replies when an operator, or a poll before an election, queries its view of liveness."""
 
 from __future__ import annotations
 

@@ -243,12 +243,16 @@ class RumourQueue:
             entry.holders = {source} if hops else set()
             _merge_entry(entries, member.endpoint, entry)
         for endpoint, entry in entries.items():
-            if not entry.is_join or self._should_announce_join(endpoint, source, hops, skips_joins=skips_joins):
+            if self._should_push(entry, is_first_hand=endpoint == source, hops=hops, skips_joins=skips_joins):
                 self._enqueue(endpoint, entry, hops)
 
-    def _should_announce_join(self, endpoint: _Subject, source: str, hops: int, *, skips_joins: bool) -> bool:
+    def _should_push(self, entry: _Entry, *, is_first_hand: bool, hops: int, skips_joins: bool) -> bool:
+        if not entry.is_join:
+            return True
+        if skips_joins or self._health.is_overloaded:
+            return False
         # Only the member that a newcomer calls starts the rumour, or else every exchange would start it again.
-        return (hops > 0 or endpoint == source) and not skips_joins and not self._health.is_overloaded
+        return hops > 0 or is_first_hand
 
     def _describe_events(
         self, events: Iterable[Event], source: str, states: Iterable[EndpointState]

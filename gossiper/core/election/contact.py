@@ -20,7 +20,7 @@ STEADY_INTERVALS: Final = 10
 #: How long a digest exchange shows that the view is current.
 CURRENT_INTERVALS: Final = 2
 #: How long no exchange shows that after a pause. The peer may have been paused too, as on a host that was frozen.
-PAUSE_INTERVALS: Final = 5
+AFTER_PAUSE_INTERVALS: Final = 5
 #: The statuses of the members that count for a side.
 MEMBER_STATUSES: Final = (Status.NORMAL, Status.LEAVING)
 
@@ -65,7 +65,7 @@ class Contact:
         if not (peers.live or peers.investigations or self.returning_peers):
             # In a reload, two new members may discover each other just as they learn that the old ones have stopped.
             return all(peers.get_unjudged_until(member) <= now for member in peers.absent)
-        if self._exchanged_at < self._resumed_at + PAUSE_INTERVALS * self._interval_seconds:
+        if self._exchanged_at < self._resumed_at + AFTER_PAUSE_INTERVALS * self._interval_seconds:
             return False
         return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
 

@@ -149,8 +149,11 @@ class Leadership:
 
     def set_suspended(self, role: str, *, is_suspended: bool) -> None:
         """Withdraw the candidacy for ``role``, or restore it."""
-        if is_suspended != (role in self._suspended_roles):
-            self._suspended_roles ^= {role}
+        if is_suspended:
+            self._suspended_roles.add(role)
+            self._wake()
+        elif role in self._suspended_roles:
+            self._suspended_roles.remove(role)
             self._wake()
 
     def set_busy(self, role: str, until: float) -> None:
@@ -353,7 +356,7 @@ class Leadership:
             return None
         # The rest of the rival's side may still be on its way back.
         candidacy.contested_since = min(candidacy.contested_since, self._state.now.monotonic)
-        may_win = 2 * rival_size < min(counts.known, counts.running + rival_size - 1)
+        may_win = 2 * rival_size < counts.known and rival_size < counts.running - 1
         if may_win and not self.timer.has_come(candidacy.contested_since + self._return_seconds):
             return None
         return f"{rival.endpoint} has taken the role over"

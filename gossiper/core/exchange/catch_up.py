@@ -32,7 +32,7 @@ SLOW_POLL_FRACTION: Final = 0.2
 
 
 class CatchUp:
-    """The polls of a newcomer. The engine calls :meth:`poll` in the first round, and then at the time ``due``.
+    """The polls of a newcomer. Call :meth:`poll` in the first round, and then at the time ``due``.
 
     Attributes:
         peer: The member that is polled, or None if this node has caught up or has started the cluster.

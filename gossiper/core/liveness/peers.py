@@ -171,8 +171,10 @@ class PeerLiveness:
         elif action is Action.CONVICT:
             is_repeated = self._table.now.monotonic - member.down_at < self._to_seconds(FLAP_MEMORY_INTERVALS)
             member.conviction_count = member.conviction_count + 1 if is_repeated else 1
-            verdict = member.verdict if member.is_convicted else member.verdict + 1
-            self._table.set_verdict(member, verdict, 0 if member.is_convicted else int(self._table.now.wall))
+            if member.is_convicted:  # Setting the verdict again passes it on, now with its observers.
+                self._table.set_verdict(member, member.verdict)
+            else:
+                self._table.set_verdict(member, member.verdict + 1, int(self._table.now.wall))
         elif action is Action.ADOPT_CONVICTIONS:
             # A newcomer has missed the earlier convictions, and must not cut the probation short.
             member.conviction_count = member.verdict // 2
@@ -290,8 +292,11 @@ class PeerLiveness:
     def measure_probation(self, member: Member) -> float:
         """Return the seconds for which a convicted member must keep replying before this node readmits it."""
         count = min(member.conviction_count, len(PROBATION_INTERVALS))
+        if count <= 1:
+            return 0.0
+        _, flapping_fraction = self._measure_flapping()
         # Only a majority imposes a probation. Two sides that held each other down would both keep a leader.
-        if count <= 1 or self._measure_flapping()[1] >= 1 / 2 or self.is_irreplaceable(member):
+        if flapping_fraction >= 1 / 2 or self.is_irreplaceable(member):
             return 0.0
         seconds = self._to_seconds(PROBATION_INTERVALS[count - 1])
         if member.state is LivenessState.RECOVERING:
