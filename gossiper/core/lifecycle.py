@@ -10,7 +10,7 @@ It runs from ``TRANSITIONS``. These invariants hold:
 from __future__ import annotations
 
 import math
-from enum import Enum
+from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final
 
@@ -34,28 +34,36 @@ REFUTATION_INTERVALS: Final = 3
 class Phase(Enum):
     """How far the local node has come in joining its cluster."""
 
-    SEARCHING = "searching"
-    CHECKING = "checking"
+    SEARCHING = auto()
+    CHECKING = auto()
     """It has a complete view, and checks in it that it may join."""
-    ALONE = "alone"
+    ALONE = auto()
     """It has started a cluster, but there may be another that it has not found yet."""
-    JOINING = "joining"
-    MEMBER = "member"
-    ISOLATED = "isolated"
+    JOINING = auto()
+    MEMBER = auto()
+    ISOLATED = auto()
     """It reaches peers, but they cannot reach it."""
 
 
 class Progress(Enum):
     """An event that can end a phase."""
 
-    VIEW_COMPLETE = "a member has sent a complete ACK"
-    STARTED = "the generation is on disk"
-    PEER_FOUND = "a peer is alive"
-    SEARCH_OVER = "no peer is alive, and the search time is over"
-    ADMITTED = "a peer has reached this node, and the known states have arrived"
-    UNREACHABLE = "the live peers have convicted this node, or never reached it"
-    REACHABLE = "a peer reaches or readmits this node, or no peer is alive"
-    RESUMED = "gossip is enabled again"
+    VIEW_COMPLETE = auto()
+    """A member has sent a complete ACK."""
+    STARTED = auto()
+    """The generation is on disk."""
+    PEER_FOUND = auto()
+    """A peer is alive."""
+    SEARCH_OVER = auto()
+    """No peer is alive, and the search time is over."""
+    ADMITTED = auto()
+    """A peer has reached this node, and the known states have arrived."""
+    UNREACHABLE = auto()
+    """The live peers have convicted this node, or never reached it."""
+    REACHABLE = auto()
+    """A peer reaches or readmits this node, or no peer is alive."""
+    RESUMED = auto()
+    """Gossip is enabled again."""
 
 
 #: The next phase, by phase and event. An event that is not listed has no effect.
