@@ -29,6 +29,7 @@ KILLED_PERCENT_MIN: Final = 90
 OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
 SURVIVOR_OUTCOMES: Final = ("survived", "unreached")
 LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_monitors.py"
+ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_job_rules.py"
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
@@ -38,18 +39,14 @@ TARGETS: Final = {
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
     "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
-    "peers": (
-        "gossiper/core/liveness/peers.py",
-        f"gossiper/core/test_liveness_transitions.py gossiper/core/test_verdicts.py {LIVENESS_TESTS}",
-    ),
+    "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
     "watches": ("gossiper/core/detection/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
-    "leadership": (
-        "gossiper/core/election/leadership.py",
-        "gossiper/scenarios/test_leadership.py gossiper/member/test_jobs.py",
-    ),
-    "scheduler": ("gossiper/core/scheduler.py", "gossiper/member/test_job_attempts.py gossiper/member/test_jobs.py"),
+    "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),
+    "leadership": ("gossiper/core/election/leadership.py", ROLE_TESTS),
+    "scheduler": ("gossiper/core/scheduler.py", "gossiper/core/test_job_rules.py"),
+    "job_records": ("gossiper/core/jobs/records.py", "gossiper/core/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
     "tombstones": (

@@ -105,12 +105,12 @@ class Cluster:
         values: dict[str, str | None] | None = None,
         **settings: Any,
     ) -> GossipEngine:
-        config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), **self.settings, **settings}
+        config: dict[str, Any] = {"seeds": ("10.0.0.0:7000",), "interval_ms": 1000, **self.settings, **settings}
         initial_values: dict[str, str | None] = {"STATUS": "NORMAL", "HOST_ID": host_id or f"host-{endpoint}"}
         initial_values.update(values or {})
         seeds, alone_seconds = config.pop("seeds"), config.pop("alone_seconds", 0.0)
         engine = create_engine(
-            EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, interval_ms=1000, **config),
+            EngineConfig(cluster_name=self.cluster_name, endpoint=endpoint, **config),
             generation=generation or next_generation(None, self.now.wall),
             values={key: value for key, value in initial_values.items() if value is not None},
             rng=Random(self.rng.random()),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import heapq
+import math
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -131,6 +133,15 @@ class ScriptedNode:
             self.handle(event)
         raise AssertionError("the engine handled 100,000 events without finishing the period")
 
+    def run_until(self, condition: Callable[[], object], seconds_max: float = 30.0) -> float:
+        """Return the seconds until ``condition`` holds, rounded to hide the latency, or infinity if it never does."""
+        start = self.seconds
+        while not condition():
+            if self.seconds - start > seconds_max:
+                return math.inf
+            self.run(max(0.0, self._agenda[0][0] - self.seconds) + 1e-9)
+        return round(self.seconds - start, 1)
+
     def receive(self, request: Request) -> list[Effect]:
         return self.handle(RequestReceived(request))
 
@@ -141,7 +152,7 @@ class ScriptedNode:
         for effect in effects:
             self.execute(effect)
         if isinstance(event, RoundDue):
-            self.schedule(1.0, event)
+            self.schedule(self.table.local.interval_seconds, event)
             for peer in sorted(self.watched - self.silent - self.refusing):
                 heartbeat = Heartbeat(build_sender(peer), self.peer_heartbeat, self.health_scores.get(peer, 0))
                 self.schedule(LATENCY_SECONDS, HeartbeatReceived(peer, heartbeat))

@@ -1,0 +1,444 @@
+"""Tests for the rules by which one node records, starts and ends the runs of a job."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from datetime import UTC
+from typing import Any
+
+import pytest
+from engine_cluster import WALL
+from scripted_candidate import ROLE, Candidate
+from scripted_peers import GENERATION, list_peers
+
+from gossiper.core.effects import (
+    EndRun,
+    EngineEvent,
+    GuardExpired,
+    HealthChangeRequested,
+    JobAdded,
+    JobsStopping,
+    LeaveRequested,
+    Publish,
+    RunFinished,
+    SaveRecords,
+    ShutdownRequested,
+    StartRun,
+    StatusChangeRequested,
+    Warn,
+)
+from gossiper.core.jobs.records import Outcome, RunRecord, merge_records, parse_records
+from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule
+from gossiper.core.messages import GossipDigestSyn
+from gossiper.core.roles import Claim, format_rows
+from gossiper.core.versions import COUNTERS_PER_TICK
+from gossiper.limits import JOB_RECORDS_MAX, TOKEN_MAX
+
+A, B = list_peers(2)
+#: A test starts at 22:13:20 UTC, together with a period. Its node leads 700 ms later.
+NOW_MS, PERIOD_MS = int(1000 * WALL), 100_000
+PERIODIC = IntervalSchedule(PERIOD_MS)
+
+
+def build_record(outcome: int, period: int = 0, **fields: int) -> RunRecord:
+    """Return the first attempt of an earlier leader, ``period`` periods from now."""
+    start_ms = NOW_MS + period * PERIOD_MS
+    return RunRecord(start_ms, 1, 0, outcome, 5, start_ms + PERIOD_MS, start_ms, start_ms - 7, 0)._replace(**fields)
+
+
+class Worker(Candidate):
+    def lead(self, schedule: Schedule | None = PERIODIC, timeout_seconds: float = math.inf) -> Worker:
+        self.handle(JobAdded(ROLE, schedule, timeout_seconds))
+        assert self.run_until(lambda: self.token) == 0.5
+        return self
+
+    def start(self, schedule: Schedule | None = PERIODIC, timeout_seconds: float = math.inf) -> Worker:
+        assert self.lead(schedule, timeout_seconds).wait_for_run() == 0
+        return self
+
+    def wait_for_run(self, seconds_max: float = 65) -> float:
+        count = len(self.list_effects(StartRun))
+        return self.run_until(lambda: len(self.list_effects(StartRun)) > count, seconds_max)
+
+    def finish(self, outcome: Outcome) -> None:
+        self.handle(RunFinished(ROLE, outcome))
+
+    def learn_record(self, record: RunRecord, peer: str = A) -> None:
+        self.learn(peer, JOB_RUNS=format_rows({ROLE: record}) or "")
+
+    @property
+    def published(self) -> dict[str, RunRecord]:
+        return parse_records(self.table.local.get("JOB_RUNS"))
+
+    @property
+    def record(self) -> RunRecord:
+        return self.published[ROLE]
+
+
+# -- before a run ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_run_is_saved_and_published_before_it_starts(size: int) -> None:
+    node = Worker(size).start()
+    record = build_record(Outcome.RUNNING, token=node.token, started_ms=NOW_MS + 700, owed_ms=NOW_MS + 700)
+    assert node.published == node.disk == {ROLE: record}
+    assert node.list_effects(StartRun) == [StartRun(ROLE, node.token, NOW_MS, 1)]
+    node.finish(Outcome.SUCCEEDED)
+    assert node.published == node.disk == {ROLE: record._replace(outcome=Outcome.SUCCEEDED)}
+    writes = (node.list_effects(SaveRecords), node.table.local.states_version)
+    node.run(3)
+    assert (node.list_effects(SaveRecords), node.table.local.states_version) == writes
+    assert (node.get_metric("gossiper_job_runs_total", outcome="succeeded"), node.list_effects(Warn)) == (1, [])
+
+
+def test_each_period_starts_on_time() -> None:
+    node = Worker().start(IntervalSchedule(2500))
+    for seconds in (1.8, 2.5, 2.5):
+        node.finish(Outcome.SUCCEEDED)
+        assert node.wait_for_run() == seconds
+        assert node.record.started_ms == node.record.period_ms
+
+
+def test_run_waits_briefly_for_a_slow_disk() -> None:
+    node = Worker()
+    node.disk_seconds = 3
+    assert node.lead().wait_for_run() == 2
+    node.run(3)
+    assert node.record.outcome == Outcome.RUNNING
+
+
+@pytest.mark.parametrize(("silent_peers", "has_started"), [({A}, True), ({A, B}, False)])
+def test_run_waits_for_one_peer(silent_peers: set[str], *, has_started: bool) -> None:
+    node = Worker(2)
+    node.disk_seconds = 0.2
+    node.lead().run(0.1)
+    node.silent = silent_peers
+    assert (node.wait_for_run(3) < math.inf) == has_started
+
+
+def test_leader_without_a_current_view_reports_no_loss() -> None:
+    node = Worker(2, saved_runs={ROLE: build_record(Outcome.RUNNING)})
+    node.advance(3)
+    node.lead()
+    assert node.run_until(lambda: node.record.outcome == Outcome.LOST) == pytest.approx(4.75, abs=0.5)
+
+
+@pytest.mark.parametrize("token", [5, TOKEN_MAX])
+def test_only_a_later_leader_shortens_the_recorded_period(token: int) -> None:
+    last = build_record(Outcome.SUCCEEDED, token=token, next_ms=NOW_MS + 2 * PERIOD_MS)
+    node = Worker(saved_runs={ROLE: last}).lead()
+    assert node.record.next_ms == (NOW_MS + PERIOD_MS if token < node.token else last.next_ms)
+
+
+def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
+    node = Worker(2).start()
+    node.finish(Outcome.SUCCEEDED)
+    node.advance(100)
+    node.run(4.75)
+    assert node.record.outcome == Outcome.SUCCEEDED
+    assert 20 <= len(node.list_sends(GossipDigestSyn, 100)) <= 25  # Twice per interval to each peer, and the rounds.
+    assert node.wait_for_run() < 0.5
+    node.run(3)
+    assert len(node.list_sends(GossipDigestSyn, 106)) <= 3
+
+
+@pytest.mark.parametrize(
+    ("last", "seconds", "attempt"),
+    [
+        (build_record(Outcome.SUCCEEDED), math.inf, 1),
+        (build_record(Outcome.FAILED), 10, 2),
+        (build_record(Outcome.FAILED, token=TOKEN_MAX), 10, 2),
+        (build_record(Outcome.FAILED, attempt=2), 60, 3),
+        (build_record(Outcome.SUCCEEDED, -1), 0, 1),
+    ],
+)
+def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
+    last: RunRecord, seconds: float, attempt: int
+) -> None:
+    node = Worker()
+    node.disk = {ROLE: last}
+    assert (node.lead().wait_for_run(), node.record.attempt) == (seconds, attempt)
+
+
+@pytest.mark.parametrize(
+    ("last", "seconds", "fields"),
+    [
+        (build_record(Outcome.RUNNING), 10, {"attempt": 2, "crash_count": 1, "owed_ms": NOW_MS - 7}),
+        (build_record(Outcome.RUNNING, attempt=3), math.inf, {"outcome": Outcome.ABANDONED}),
+        (build_record(Outcome.RUNNING, -1), 0, {"attempt": 1, "owed_ms": NOW_MS - PERIOD_MS - 7}),
+        (build_record(Outcome.RUNNING, -1, crash_count=1), 0, {"crash_count": 2}),
+        (build_record(Outcome.RUNNING, -1, crash_count=2), 10, {"crash_count": 3}),
+        (build_record(Outcome.RUNNING, -1, crash_count=5), 60, {"crash_count": 5}),
+        (build_record(Outcome.RUNNING, crash_count=3), 60, {"attempt": 2}),
+        (build_record(Outcome.SUCCEEDED, -1, crash_count=4), 0, {"owed_ms": NOW_MS}),
+        (build_record(Outcome.FAILED, 1), math.inf, {"token": 5}),
+        (build_record(Outcome.FAILED, token=TOKEN_MAX, started_ms=NOW_MS + 2000), 0, {"attempt": 2}),
+        (build_record(Outcome.FAILED, started_ms=NOW_MS + 2000), 9.3, {"attempt": 2}),
+        # The schedule has changed.
+        (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 9), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
+        (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 700}),
+        (build_record(Outcome.SUCCEEDED, -1, next_ms=0), 0, {"owed_ms": NOW_MS}),
+    ],
+)
+def test_leader_continues_from_the_last_record(last: RunRecord, seconds: float, fields: dict[str, int]) -> None:
+    node = Worker(saved_runs={ROLE: last}).lead()
+    assert node.wait_for_run() == seconds
+    assert node.record == node.record._replace(**fields)
+    assert (node.count_warnings("lost"), node.count_warnings("skipped")) == (last.outcome == Outcome.RUNNING, 0)
+
+
+@pytest.mark.parametrize(("outcome", "abandoned_count"), [(Outcome.SUCCEEDED, 0), (Outcome.FAILED, 1)])
+def test_missed_periods_are_reported(outcome: Outcome, abandoned_count: int) -> None:
+    node = Worker(saved_runs={ROLE: build_record(outcome, -3)}).start()
+    assert node.get_metric("gossiper_job_periods_skipped_total", role=ROLE) == 2
+    assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == abandoned_count
+    assert node.count_warnings("22:08:20+") == 1 + abandoned_count
+
+
+@pytest.mark.parametrize(
+    ("schedule", "attempt", "outcome"),
+    [
+        (CronSchedule("13 22 * * *", UTC), 1, Outcome.RUNNING),
+        (CronSchedule("12 22 * * *", UTC), 0, Outcome.SCHEDULED),
+        (IntervalSchedule(86_400_000), 1, Outcome.RUNNING),
+    ],
+)
+def test_only_a_new_cron_job_skips_a_period_that_began_long_ago(schedule: Schedule, attempt: int, outcome: int) -> None:
+    node = Worker().lead(schedule)
+    node.run(2)
+    assert (len(node.list_effects(StartRun)), node.record.attempt, node.record.outcome) == (attempt, attempt, outcome)
+
+
+@pytest.mark.parametrize(("seconds", "run_count"), [(103, 1), (104, 0)])
+def test_run_does_not_start_long_after_its_period(seconds: int, run_count: int) -> None:
+    node = Worker().lead()
+    node.advance(seconds)
+    node.run(1)
+    assert [run.period_ms for run in node.list_effects(StartRun)].count(NOW_MS) == run_count
+
+
+def test_stopping_member_starts_no_run() -> None:
+    node = Worker().lead()
+    node.handle(JobsStopping())
+    assert (node.wait_for_run(15), node.record.outcome, node.record.attempt) == (math.inf, Outcome.INTERRUPTED, 1)
+    assert node.count_warnings("interrupted") == 1
+
+
+# -- during and after a run --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("last", "outcome"), [(Outcome.FAILED, Outcome.ABANDONED), (Outcome.SUCCEEDED,) * 2])
+def test_period_gets_three_attempts(last: Outcome, outcome: Outcome) -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.SUCCEEDED, -1, crash_count=4)}).start()
+    for seconds in (10, 60):
+        node.finish(Outcome.FAILED)
+        assert node.wait_for_run() == seconds
+    node.finish(last)
+    assert (node.record.outcome, len(node.list_effects(Warn))) == (outcome, last is Outcome.FAILED)
+    assert node.get_metric("gossiper_job_runs_total") == 3
+
+
+def test_job_without_a_schedule_is_restarted_until_it_returns() -> None:
+    node = Worker().start(None)
+    for duration, delay in ((0, 1), (0, 2), (55.5, 4), (0, 8), (52.5, 8), (0, 1)):
+        node.run(duration)
+        node.finish(Outcome.FAILED)
+        assert (node.wait_for_run(), node.record.period_ms) == (delay, node.record.started_ms)
+    node.finish(Outcome.SUCCEEDED)
+    assert node.wait_for_run(10) == math.inf
+
+
+@pytest.mark.parametrize(("age_ms", "seconds", "crash_count"), [(60_000, 10, 3), (60_001, 0, 1)])
+def test_crashes_before_a_stable_run_do_not_count(age_ms: int, seconds: int, crash_count: int) -> None:
+    last = build_record(Outcome.RUNNING, next_ms=0, started_ms=NOW_MS + 700 - age_ms, crash_count=2)
+    node = Worker(saved_runs={ROLE: last}).lead(None)
+    assert (node.wait_for_run(), node.record.crash_count, node.record.attempt) == (seconds, crash_count, 1)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "result", "outcome"),
+    [
+        (PERIODIC, Outcome.SUCCEEDED, Outcome.SUCCEEDED),
+        (PERIODIC, Outcome.FAILED, Outcome.TIMED_OUT),
+        (None, Outcome.SUCCEEDED, Outcome.TIMED_OUT),
+    ],
+)
+def test_stuck_function_suspends_the_candidacy(schedule: Schedule | None, result: Outcome, outcome: Outcome) -> None:
+    node = Worker().start(schedule, timeout_seconds=3)
+    assert node.run_until(lambda: node.list_effects(EndRun) == [EndRun(ROLE)]) == 3
+    assert (node.run_until(lambda: not node.token), node.claim) == (1, None)
+    node.run(2)
+    node.finish(result)
+    assert (node.record.outcome, node.token > 0, node.count_warnings("timed out")) == (outcome, True, 1)
+
+
+def test_guard_ends_only_a_run_that_is_executing() -> None:
+    node = Worker().start()
+    for _ in range(2):
+        node.handle(GuardExpired(ROLE))
+    assert (node.record.outcome, node.run_until(lambda: not node.token)) == (Outcome.TIMED_OUT, 1)
+    node.finish(Outcome.FAILED)
+    node.handle(GuardExpired(ROLE))
+    assert node.list_effects(EndRun) == [EndRun(ROLE)]
+
+
+def use_up_versions(node: Worker) -> None:
+    while node.engine.local.next_version() is not None:
+        node.handle(Publish({"key": "value"}, 0))
+
+
+@pytest.mark.parametrize("schedule", [PERIODIC, None])
+@pytest.mark.parametrize("event", [ShutdownRequested(), LeaveRequested(), StatusChangeRequested("LEAVING")])
+def test_run_ends_with_its_tenure(event: EngineEvent, schedule: Schedule | None) -> None:
+    node = Worker().start(schedule)
+    use_up_versions(node)
+    node.handle(event)
+    assert (node.record.outcome, node.list_effects(EndRun)) == (Outcome.INTERRUPTED, [EndRun(ROLE)])
+    assert node.count_warnings("interrupted") == (schedule is not None)
+    node.finish(Outcome.SUCCEEDED)
+
+
+def test_record_is_published_with_a_resignation_that_takes_the_last_version() -> None:
+    for publish_count in range(COUNTERS_PER_TICK):
+        node = Worker().start()
+        for _ in range(publish_count):
+            node.handle(Publish({"key": "value"}, 0))
+        node.handle(StatusChangeRequested("LEAVING"))
+        assert node.record.outcome == Outcome.INTERRUPTED
+
+
+def test_record_waits_for_the_next_heartbeat_if_no_version_is_left() -> None:
+    node = Worker().start()
+    use_up_versions(node)
+    node.finish(Outcome.SUCCEEDED)
+    assert node.run_until(lambda: node.record.outcome == Outcome.SUCCEEDED) == 0.3
+
+
+@pytest.mark.parametrize(
+    ("job", "seconds"), [((PERIODIC,), 99.3), ((IntervalSchedule(5000),), 60), ((PERIODIC, 5), 5), ((None,), 0)]
+)
+def test_run_keeps_the_role_of_a_draining_member_for_a_limited_time(job: tuple[Any, ...], seconds: float) -> None:
+    node = Worker().start(*job)
+    node.handle(HealthChangeRequested(serving=False))
+    assert node.run_until(lambda: not node.token, 110) == seconds
+
+
+def test_member_gets_time_to_recover_after_a_run() -> None:
+    node = Worker().start()
+    node.finish(Outcome.SUCCEEDED)
+    node.handle(HealthChangeRequested(serving=False))
+    assert node.run_until(lambda: not node.token) == 2
+
+
+@pytest.mark.parametrize("has_job", [0, 1])
+def test_two_failures_in_a_row_pass_the_role_to_a_peer_with_the_job(has_job: int) -> None:
+    node = Worker(2).start(IntervalSchedule(1000))
+    token = node.token
+    node.learn_claim(A, Claim(has_job=has_job))
+    node.learn(B, role=ROLE)
+    for outcome in (Outcome.FAILED, Outcome.SUCCEEDED, Outcome.INTERRUPTED, Outcome.FAILED):
+        node.finish(outcome)
+        node.wait_for_run()
+    assert node.token == token
+    node.finish(Outcome.FAILED)
+    assert node.token == (0 if has_job else token)
+    assert node.run_until(lambda: node.token) == 2 * has_job  # The peer never claims.
+    node.wait_for_run()
+    node.finish(Outcome.FAILED)
+    assert node.count_warnings("passing") == has_job
+    node.handle(StatusChangeRequested("LEAVING"))
+    assert node.claim == Claim(passed_token=token * has_job, has_job=1)
+
+
+@pytest.mark.parametrize(("seconds", "keeps_role"), [(59.9, False), (60.02, True)])
+def test_failure_before_a_stable_run_does_not_count(seconds: float, *, keeps_role: bool) -> None:
+    node = Worker(1).start(None)
+    node.learn_claim(A, Claim(has_job=1))
+    node.finish(Outcome.FAILED)
+    node.wait_for_run()
+    node.run(seconds)
+    node.finish(Outcome.FAILED)
+    assert bool(node.token) == keeps_role
+
+
+@pytest.mark.parametrize(
+    ("schedule", "other", "fields"),
+    [
+        (PERIODIC, build_record(Outcome.ABANDONED, attempt=3, revision=4), {"attempt": 3, "revision": 5}),
+        (None, build_record(Outcome.FAILED, period_ms=NOW_MS + 5000), {"period_ms": NOW_MS + 5001}),
+    ],
+)
+def test_running_attempt_outranks_a_failure(
+    schedule: Schedule | None, other: RunRecord, fields: dict[str, int]
+) -> None:
+    node = Worker(1).start(schedule)
+    record = node.record
+    node.learn_record(other)
+    assert node.record == record._replace(**fields)
+
+
+@pytest.mark.parametrize(
+    "other", [build_record(Outcome.SUCCEEDED, attempt=3), build_record(Outcome.LOST, 1, attempt=3)]
+)
+def test_running_attempt_leaves_a_success_or_a_later_period_alone(other: RunRecord) -> None:
+    node = Worker(1).start()
+    node.learn_record(other)
+    node.finish(Outcome.FAILED)
+    assert (node.record, node.count_warnings("abandoned")) == (other, 0)
+
+
+# -- records -----------------------------------------------------------------------------------------------------------
+
+
+def test_records_are_ordered_by_period_and_then_by_success() -> None:
+    outcomes = [outcome for outcome in Outcome.__members__.values() if outcome is not Outcome.SUCCEEDED]
+    records = [*map(build_record, outcomes), build_record(Outcome.RUNNING, attempt=2)]
+    records += [build_record(Outcome.SUCCEEDED), build_record(Outcome.RUNNING, 1)]
+    for lower, higher in itertools.combinations(({ROLE: record} for record in records), 2):
+        assert merge_records([lower, higher], NOW_MS) == merge_records([higher, lower], NOW_MS) == higher != lower
+
+
+@pytest.mark.parametrize(("length_ms", "ahead_ms"), [(1000, 60_000), (PERIOD_MS, PERIOD_MS)])
+def test_record_from_the_future_is_ignored(length_ms: int, ahead_ms: int) -> None:
+    records = {ROLE: build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + length_ms)}
+    assert [merge_records([records], NOW_MS - ahead_ms - excess) for excess in (0, 1)] == [records, {}]
+
+
+def test_record_that_ends_first_gives_way() -> None:
+    records = {f"job {number}": build_record(Outcome.SUCCEEDED, next_ms=0) for number in range(JOB_RECORDS_MAX - 1)}
+    records["yearly"] = build_record(Outcome.SUCCEEDED, -9, next_ms=NOW_MS)
+    assert merge_records([{"ended": build_record(Outcome.SUCCEEDED, -2)}, records], NOW_MS) == records
+
+
+@pytest.mark.parametrize("field", ["outcome", "period_ms", "next_ms", "started_ms", "owed_ms"])
+def test_record_that_cannot_be_shown_is_ignored(field: str) -> None:
+    limit = 7 if field == "outcome" else 222 * 10**12
+    records = {str(excess): build_record(Outcome.FAILED)._replace(**{field: limit + excess}) for excess in (0, 1)}
+    assert (list(parse_records(format_rows(records))), parse_records(format_rows(records), 1)) == (["0"], {})
+
+
+def test_follower_publishes_a_record_that_would_otherwise_be_lost() -> None:
+    node, record = Worker(2), build_record(Outcome.SUCCEEDED)
+    node.learn_record(build_record(Outcome.RUNNING), B)
+    node.apply(B, {"key": "value"}, 20)  # Changes without records arrive in the same message.
+    node.apply("127.0.9.9:7000")
+    node.learn_record(record)
+    assert (node.disk, node.published) == ({ROLE: record}, {})
+    node.apply(A, generation=GENERATION + 2)
+    assert node.run_until(lambda: node.published) == 0.8
+    node.learn_record(record, B)
+    assert node.record == record
+
+
+def test_ignored_record_counts_once_the_clock_has_caught_up() -> None:
+    node = Worker(1).start()
+    node.learn_record(record := build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 63_000))
+    assert node.run_until(lambda: node.record == record) == 2.3
+
+
+def test_record_of_a_removed_job_is_published_for_three_days() -> None:
+    end_ms = NOW_MS - 3 * 86_400_000 + 2000
+    node = Worker(saved_runs={"removed": build_record(Outcome.SUCCEEDED, -9999, next_ms=end_ms)}).start()
+    assert node.run_until(lambda: "removed" not in node.published) == 2.3
