@@ -18,7 +18,6 @@ from state_driver import (
     C,
     StateDriver,
     build_delta,
-    build_sender,
     build_tombstone,
 )
 
@@ -805,7 +804,7 @@ def test_a_reply_advances_only_a_newer_possible_heartbeat(heartbeat: int, is_app
     node = HeartbeatDriver()
     member = node.add_member()
     node.advance(1)
-    node.detection.handle_probe_reply(member, EchoReply(build_sender(A), heartbeat))
+    node.detection.handle_probe_reply(member, EchoReply(replace(node.state.sender, endpoint=A), heartbeat))
     assert member.heartbeat == (heartbeat if is_applied else HEARTBEAT)
     assert (member.heartbeat_at, member.replied_at) == (START.monotonic + is_applied, START.monotonic + 1)
 
