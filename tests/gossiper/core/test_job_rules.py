@@ -432,6 +432,14 @@ def test_follower_publishes_a_record_that_would_otherwise_be_lost() -> None:
     assert node.record == record
 
 
+def test_record_outlives_a_member_that_is_forgotten() -> None:
+    node, record = Worker(1), build_record(Outcome.SUCCEEDED)
+    node.learn_record(record)
+    node.learn(A, STATUS=f"LEFT,{NOW_MS + 2000}")
+    node.run(3)
+    assert (A in node.table, node.record) == (False, record)
+
+
 def test_ignored_record_counts_once_the_clock_has_caught_up() -> None:
     node = Worker(1).start()
     node.learn_record(record := build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 63_000))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,9 +11,10 @@ from scripted_peers import list_peers
 from state_driver import GENERATION, LOCAL, START, A, B, C, D, StateDriver, build_delta
 
 from gossiper.core.events import EndpointAlive, EndpointDead, EndpointSuspected, EndpointTrusted
-from gossiper.core.liveness.peers import Trigger
+from gossiper.core.liveness.peers import TRANSITIONS, Trigger
 from gossiper.core.member import NEVER, LivenessState
 from gossiper.core.state import ClusterState
+from scripts.liveness_diagram import render_diagram
 
 
 def create_node(*peers: str, **options: Any) -> StateDriver:
@@ -27,6 +29,10 @@ def convict(node: StateDriver, peer: str, count: int) -> None:
     for _ in range(count):
         node.apply(peer, verdict=node.member(peer).verdict | 1)
         node.mark_down(peer)
+
+
+def test_table_is_the_documented_one() -> None:
+    assert render_diagram(TRANSITIONS) == (Path(__file__).parents[3] / "docs" / "liveness.svg").read_text()
 
 
 def test_events_and_indexes_follow_the_transitions() -> None:
