@@ -14,7 +14,7 @@ request                  meaning                                                
 ``IndirectEchoRequest``  a request to probe other members                             ``Receipt``
 ``IndirectEchoAck``      such a member has replied                                    ``Receipt``
 ``Suspicion``            such members have not replied in time                        ``Receipt``
-``ViewRequest``          an operator asks how the receiver sees other members         ``ViewReply``
+``ViewRequest``          a query of how the receiver sees other members               ``ViewReply``
 =======================  ===========================================================  ================
 
 ``wire.codec`` encodes, decodes and validates messages.
@@ -166,6 +166,11 @@ class EndpointState:
     """The number of times that members have admitted or convicted this generation. It is odd while it is admitted."""
     convicted_seconds: int = 0
     """The Unix time of the last conviction, or 0."""
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the verdict is an admission."""
+        return self.verdict % 2 == 1
 
     @property
     def latest_version(self) -> int:
