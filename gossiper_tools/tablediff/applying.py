@@ -14,7 +14,6 @@ from typing import Final
 import numpy as np
 
 from gossiper_tools.tablediff.checks import Progress
-from gossiper_tools.tablediff.dialects.target import Action
 from gossiper_tools.tablediff.errors import Cause, ConnectionLostError, TablesError
 from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
@@ -105,8 +104,6 @@ class Applier:
             if not is_confirmed:
                 job.unconfirmed_count += len(batch.changes)
                 continue
-            job.counts[Action.UPDATE if batch.action is Action.REINSERT else batch.action] += len(batch.changes)
+            job.record_commit(batch)
             self._progress.completed += len(batch.changes)
             self._prerequisites.record_commit([batch])
-            for change in batch.changes:
-                job.rejections.pop(change.key, None)

@@ -167,6 +167,12 @@ class TableJob(ABC):
         self.outcome = outcome
         self._unsettled, self._written_before_comparison = unsettled, self.counts.total()
 
+    def record_commit(self, batch: Batch) -> None:
+        """Record that the changes of ``batch`` have been committed."""
+        self.counts[Action.UPDATE if batch.action is Action.REINSERT else batch.action] += len(batch.changes)
+        for change in batch.changes:
+            self.rejections.pop(change.key, None)
+
     def has_fresh_differences(self) -> bool:
         """Return True if some rows differ for no reason other than concurrent writes."""
         return len(self.difference.keys) > sum(item.cause is not Cause.CONCURRENT for item in self.rejections.values())

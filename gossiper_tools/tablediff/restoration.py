@@ -22,6 +22,7 @@ from gossiper_tools.tablediff.jobs import TableJob
 from gossiper_tools.tablediff.runs import Run, TableRepair
 from gossiper_tools.tablediff.spool import RowSpool
 from gossiper_tools.tablediff.undo_file import SavedTable, UndoFile
+from gossiper_tools.tablediff.writing import Batch
 
 #: The number of entries that are compared with the table at a time, which bounds the memory.
 _ENTRIES_PER_LOOKUP: Final = 300_000
@@ -91,10 +92,16 @@ class _UndoJob(TableJob):
                 (saved.original, key) for key, saved in entries.items() if saved.original is not None
             )
             restored_keys = np.array([key for key, saved in entries.items() if saved.is_restored], np.uint64)
+            # The rows that this undo has written are still verified, because a trigger may have changed them again.
+            restored_keys = np.setdiff1d(restored_keys, self.difference.keys)
             differences.append(TableDifference.from_elements(original, current).exclude_keys(restored_keys))
         difference = TableDifference.union(differences)
         outcome = Outcome.DIFFERENT if len(difference.keys) else Outcome.EQUAL
         self.record_comparison(difference, TableDifference.union([]), outcome)
+
+    def record_commit(self, batch: Batch) -> None:
+        super().record_commit(batch)
+        self._file.mark_restored(self._table_id, (change.key for change in batch.changes))
 
     def find_unmatched_keys(self) -> U64:
         return np.union1d(self.differing_keys, np.array(self._changed_keys, np.uint64))

@@ -261,8 +261,8 @@ class _RepairJob(TableJob):
         """Adopt the result of the finished check, or raise its error."""
         check, source = self.check, self._settings.source
         if check.error is not None:
-            # Other tables may reference this one by columns that the user does not take for its identity.
-            if check.request.options.key and len(check.request.names) == 2:
+            # Other tables may reference this one by columns that are not its identity, so they must be skipped too.
+            if len(check.request.names) == 2:
                 name = check.request.names[1 - source]
                 with suppress(TableRejectedError):
                     self.table_name = self.database.resolve(name) if isinstance(name, str) else name

@@ -8,7 +8,7 @@ These invariants hold:
 3. If a row is written again, its entry keeps the first state, unless another session has changed the row in between.
    An undo then returns to what that session wrote.
 4. A row is restored only once. Otherwise a second undo would bring back a row that the application has deleted since.
-   The comparison after the writes records this, so an interrupted undo leaves it to the next one.
+   This is recorded after each commit. If the undo ends just then, the next one finds those rows restored.
 5. If a reference does not include the key of its parent, the parent has an entry too, as if it had been restored.
    An undo can then tell whether the reference still means the same row.
 """

@@ -210,3 +210,12 @@ def test_undo_checks_the_parents_that_the_repair_has_not_written(
     run_sql(b, f"update users set {change}")
     assert all(result.completed for result in undo(b, "t.undo")) == bool(owners)
     assert run_sql(b, OWNERS) == owners
+
+
+def test_child_of_a_skipped_table_gets_no_other_parent(new_database: NewDatabase) -> None:
+    schema = ("create table users (id integer unique, email text not null primary key)", SHOP[1])
+    a = new_database(S, *schema, "insert into users values (1, 'ann')", "insert into orders values (1, 1)")
+    b = new_database(S, *schema, "insert into users values (1, 'bob')", "alter table users add extra text")
+    results = repair_schema(a, b, apply=True, **OPTIONS)
+    assert run_sql(b, OWNERS) == []
+    assert [result.outcome for result in results] == ["skipped", "skipped"]

@@ -7,11 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 from sql_servers import NewDatabase, run_sql
 
 from gossiper_tools.tablediff import TablesError, repair, undo
+from gossiper_tools.tablediff.applying import Applier
 from gossiper_tools.tablediff.cli.main import main
 
 KINDS: Final = ("postgresql", "mariadb", "sqlite")
@@ -141,3 +143,34 @@ def test_wrong_database_damaged_file_and_altered_table_are_rejected(new_database
     run_sql(b, "alter table t rename note to remark")
     assert "altered" in str(undo(b, "t.undo")[0].error)
     assert read_rows(a) == read_rows(b) == repaired
+
+
+def test_interrupted_undo_does_not_restore_a_row_twice(new_database: NewDatabase) -> None:
+    source, target = create_pair(new_database)
+    repair(source, target, **APPLY)
+    apply = Applier.apply
+
+    def apply_and_interrupt(applier: Applier) -> None:
+        apply(applier)
+        raise KeyboardInterrupt
+
+    with patch.object(Applier, "apply", apply_and_interrupt), pytest.raises(KeyboardInterrupt):
+        undo(target, "t.undo")
+    assert read_rows(target) == ORIGINAL
+    run_sql(target, "delete from t where id = 3")
+    undo(target, "t.undo")
+    assert read_rows(target) == ORIGINAL[:1]
+
+
+def test_row_that_changes_again_during_the_undo_is_reported(new_database: NewDatabase) -> None:
+    source, target = create_pair(new_database)
+    repair(source, target, **APPLY)
+    apply = Applier.apply
+
+    def apply_and_change(applier: Applier) -> None:
+        apply(applier)
+        run_sql(target, "delete from t where id = 3")  # as a deferred trigger could
+
+    with patch.object(Applier, "apply", apply_and_change):
+        (result,) = undo(target, "t.undo")
+    assert (result.inserted, result.remaining) == (1, 1)
