@@ -90,7 +90,8 @@ def must_propagate(error: BaseException, task: asyncio.Task[Any] | None) -> bool
         return True  # The task is not running, so its coroutine is being closed.
     if isinstance(error, asyncio.CancelledError):
         return task.cancelling() > 0
-    return isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+    # A signal handler raises these in whatever code the main thread is running. Catching them would lose the signal.
+    return isinstance(error, KeyboardInterrupt | SystemExit) and threading.current_thread() is threading.main_thread()
 
 
 async def finish_or_cancel(tasks: Collection[asyncio.Task[None]], grace_seconds: float, logger: Logger) -> None:

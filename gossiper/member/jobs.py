@@ -291,8 +291,7 @@ class TaskJobs(_Jobs):
             if isinstance(result := job.function(argument), Awaitable):
                 await result
         except BaseException as error:
-            # A job may run for hours. The program must still end if its handler of SIGTERM calls sys.exit() meanwhile.
-            if isinstance(error, SystemExit) or must_propagate(error, task):
+            if must_propagate(error, task):
                 raise
             job.log_failure(error)
             return False

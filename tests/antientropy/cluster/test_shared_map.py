@@ -455,7 +455,7 @@ async def test_changes_start_with_the_entries_and_end_with_the_map(maps: Maps) -
 
     def record_and_fail(change: MapChange) -> None:
         received.append(change)
-        raise [OSError, asyncio.CancelledError, SystemExit][len(received) - 1]
+        raise [OSError, asyncio.CancelledError, BaseException][len(received) - 1]
 
     async def iterate() -> list[MapChange]:
         return [change async for change in b.changes()]

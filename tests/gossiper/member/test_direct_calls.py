@@ -338,3 +338,16 @@ def _is_refused(member: Gossiper, endpoint: str) -> bool:
     with pytest.raises(UnreachableError) as caught:
         member.call(endpoint, "who")
     return caught.value.is_refused
+
+
+def test_exit_during_a_coroutine_handler_ends_the_program() -> None:
+    async def work() -> None:
+        sys.exit()  # as the application's handler of SIGTERM would
+
+    async def main() -> None:
+        async with AsyncGossiper(GossipConfig.local()) as member:
+            member.handler("work")(work)
+            await member.call(member.endpoint, "work", timeout_seconds=60)
+
+    with pytest.raises(SystemExit):
+        asyncio.run(main())
