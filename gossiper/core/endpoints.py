@@ -128,6 +128,18 @@ def expand_port_range(text: str) -> tuple[str, ...]:
     return tuple(format_endpoint(host, number) for number in range(port, last_port + 1))
 
 
+def format_port_ranges(endpoints: Iterable[str]) -> str:
+    """Return a sorted list of ``endpoints`` for a message, with consecutive ports as ``host:first-last``."""
+    addresses = set(map(parse_endpoint, endpoints))
+    parts = []
+    for host, port in sorted(addresses):
+        if (host, port - 1) not in addresses:
+            parts.append(format_endpoint(host, port))
+        elif (host, port + 1) not in addresses:
+            parts[-1] += f"-{port}"
+    return ", ".join(parts)
+
+
 @lru_cache(maxsize=1_024)  # Every lookup of a member checks its argument, and parsing an address is slow.
 def canonical_endpoint(text: str) -> str:
     """Return the canonical form of the endpoint ``text``.

@@ -25,6 +25,7 @@ from gossiper.core.effects import (
     SendReply,
     Warn,
 )
+from gossiper.core.endpoints import format_port_ranges
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.lifecycle import ALONE_INTERVALS, Lifecycle, Phase, Progress
 from gossiper.core.liveness.peers import RUNNING_INTERVALS
@@ -406,8 +407,8 @@ class Search:
         """Return the targets that may be members although this node has not reached them, for a message."""
         targets, parts = self.targets, []
         if silent_peers := targets.list_unresponsive():
-            parts.append(f"{', '.join(silent_peers)}, which did not reply")
+            parts.append(f"{format_port_ranges(silent_peers)}, which did not reply")
         refusing_peers = [peer for peer, outcome in targets.outcomes.items() if outcome.reason == CONNECTION_REFUSED]
         if refusing_peers := [peer for peer in refusing_peers if not targets.is_on_local_host(peer)]:
-            parts.append(f"{', '.join(refusing_peers)}, which refused the connection")
+            parts.append(f"{format_port_ranges(refusing_peers)}, which refused the connection")
         return ", and without ".join(parts)

@@ -14,7 +14,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, UserEvent
-from gossiper.core.endpoints import expand_port_range, parse_endpoint
+from gossiper.core.endpoints import expand_port_range, format_port_ranges, parse_endpoint
 from gossiper.core.messages import STARTUP_GENERATION, Reply, Request
 from gossiper.limits import SENDS_IN_FLIGHT_MAX
 from gossiper.member.defaults import choose_port_range
@@ -180,3 +180,8 @@ async def test_owners_follow_a_change_of_rack(cluster: Members) -> None:
     await cluster.converged()
     for key in map(str, range(30)):
         assert d.endpoint in [owner.endpoint for owner in a.owners(key, 2)]
+
+
+def test_messages_list_consecutive_ports_as_a_range() -> None:
+    endpoints = ["b:10", "b:9", "a:8", "b:12", *expand_port_range("[::1]:1-3")]
+    assert format_port_ranges(endpoints) == "[::1]:1-3, a:8, b:9-10, b:12"
