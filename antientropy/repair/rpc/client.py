@@ -489,10 +489,11 @@ class PeerClient:
                     find_bytes += response.ByteSize()
                     return _expect_type(response, response_type)
             except _RetryableError as error:
-                attempt = await self._back_off(error, attempt)
+                failure = error
             finally:
                 self._record_bytes(find_bytes, 0)
                 self._record_request(method, started_at, find_bytes, 0, attempt)
+            attempt = await self._back_off(failure, attempt)
 
     async def _stream_responses(self, method: str, request: Message, attempt: int) -> AsyncGenerator[Message, None]:
         """Send one request and yield its responses, adding their sizes to the statistics."""
