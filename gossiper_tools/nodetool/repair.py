@@ -259,7 +259,13 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
 @click.option("-prv", "--preview", is_flag=True, help="Only show the rows, bytes and keys that would be streamed.")
 @click.option("-vd", "--validate", is_flag=True, help="Only report whether the replicas are in sync.")
 @click.option("-pl", "--pull", is_flag=True, help="Stream rows to this node only.")
-@click.option("-force", "--force", is_flag=True, help="Exit with 0 instead of 4 if some replicas are down.")
+@click.option(
+    "-force",
+    "--force",
+    is_flag=True,
+    help="Exit with 0 instead of 4 if some replicas are down, and include stale replicas. "
+    "That can bring deleted rows back.",
+)
 @click.option("-v", "--verbose", is_flag=True, help="Show the steps of the repair, and all faults and ranges.")
 @click.option("-tr", "--trace", is_flag=True, help="Like -v, with the size and duration of every request.")
 @click.option("--exit-code", is_flag=True, help="Exit with 3 if a preview or validation finds differences.")
