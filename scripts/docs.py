@@ -167,7 +167,10 @@ def copy_pages() -> None:
             pending.append(linked)
             return f"]({os.path.relpath(get_site_path(linked), target.parent)}{link[2] or ''})"
 
-        target.write_text(re.sub(r"\]\(([^)#\s]+)(#[^)]*)?\)", relocate, render_page(path)))
+        text = render_page(path)
+        if path.suffix == ".md" or path.is_dir():  # In source code, `handlers[name](request)` is not a link.
+            text = re.sub(r"\]\(([^)#\s]+)(#[^)]*)?\)", relocate, text)
+        target.write_text(text)
 
 
 def render_page(path: Path) -> str:
