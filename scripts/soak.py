@@ -1,7 +1,7 @@
 """Searches for rare bugs with long randomized runs, for ``make soak``.
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
-sends a million random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
+sends 50 * N random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
 simulates N / 10 schedules of faults, N gossip clusters, N clusters with a periodic job, N / 4 clusters with leaders,
 N / 4 shared maps, N / 4 sharded stores and N / 20 overloaded clusters. It also checks that the memory use of real nodes
 stays constant over 50 * N requests.
@@ -21,13 +21,11 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 #: The default number of simulated clusters, which takes about one night on 8 cores.
 SEEDS = 20_000
-#: The number of random messages to send to the listeners.
-FUZZ_INPUTS = 1_000_000
 #: The number of gossip simulations per simulation of each other kind.
 SEEDS_PER_MODE = {"--schedules": 1, "--map": 4, "--leaders": 4, "--store": 4, "--overload": 20}
 #: The number of gossip simulations per random schedule of faults, for a default total of 2,000.
 SEEDS_PER_SCHEDULE = 10
-#: The number of client requests per seed in the memory test, for a default total of one million.
+#: The number of random messages, and of requests in the memory test, per seed, for a default total of one million.
 CALLS_PER_SEED = 50
 
 
@@ -45,6 +43,7 @@ def main() -> int:
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
     schedule_count = str(max(1, options.seeds // SEEDS_PER_SCHEDULE))
+    call_count = str(options.seeds * CALLS_PER_SEED)
     commands = [
         [*pytest, *property_test_files],
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
@@ -55,9 +54,9 @@ def main() -> int:
             [*simulation, "--count", str(max(1, options.seeds // ratio)), mode]
             for mode, ratio in SEEDS_PER_MODE.items()
         ),
-        [sys.executable, "-m", "tests.support.memory_soak", "--calls", str(options.seeds * CALLS_PER_SEED)],
+        [sys.executable, "-m", "tests.support.memory_soak", "--calls", call_count],
     ]
-    environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": str(FUZZ_INPUTS), "FUZZ_SEED": str(options.first)}
+    environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": call_count, "FUZZ_SEED": str(options.first)}
     environment |= {"TABLE_EXAMPLES": str(options.seeds), "TABLE_SEED": str(options.first)}
     try:
         return max(subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode for command in commands)
