@@ -30,6 +30,7 @@ def kill_leader(page: Page) -> None:
     expect(leader).to_have_text(re.compile(f"^(?!{name})node"), timeout=TIMEOUT_MS)
     expect(page.locator("#findings")).to_have_text(f"{name} is down according to all others", timeout=TIMEOUT_MS)
     expect(page.locator("p.why", has_text="DOWN")).to_be_visible(timeout=TIMEOUT_MS)
+    expect(page.get_by_text("down, owns")).to_be_visible(timeout=TIMEOUT_MS)
     page.evaluate("document.activeElement.blur()")
     page.mouse.move(0, 0)
 
@@ -43,7 +44,7 @@ def main() -> int:
             if cluster.stdout is None or not (line := cluster.stdout.readline()):
                 return 1
             with api.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]) as browser:
-                page = browser.new_page(viewport={"width": 1440, "height": 720}, device_scale_factor=1.5)
+                page = browser.new_page(viewport={"width": 1440, "height": 824}, device_scale_factor=1.5)
                 page.goto(json.loads(line)["page"])
                 kill_leader(page)
                 # A palette makes the file several times smaller.
