@@ -294,17 +294,14 @@ class Channels:
         finally:
             self._release(link)
 
-    def forget(self, endpoint: str, grace_seconds: float | None = None) -> None:
-        """Make the next call to ``endpoint`` open a new channel.
+    def forget(self, endpoint: str) -> None:
+        """Make the next call to ``endpoint`` open a new channel. The calls in progress run to their end.
 
         Args:
             endpoint: The ``host:port`` of the peer.
-            grace_seconds: The time after which the calls in progress are cancelled. If None, they run to their end.
         """
         if (link := self._links.get(endpoint)) is not None:
             self._retire(link)
-            if grace_seconds is not None:
-                self._start_closing(link, grace_seconds)
 
     async def close(self, grace_seconds: float = 1.0) -> None:
         """Close all channels. This is idempotent.
