@@ -38,7 +38,7 @@ def main() -> int:
     property_test_files = [
         str(path)
         for path in sorted((ROOT / "tests").rglob("test_*.py"))
-        if any(name in path.read_text() for name in ("hypothesis", "_for_soak("))
+        if any(name in path.read_text() for name in ("from hypothesis", "_for_soak("))
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
