@@ -392,19 +392,64 @@ class AsyncKeyValueClient:
         await self._stubs.close()
 
     async def put(self, key: bytes, value: bytes) -> int:
-        """Store a value and return its version, as :meth:`KeyValueClient.put` does."""
+        """Store a value, and wait until a majority of the replicas have it on disk.
+
+        Args:
+            key: The key, 1 to 503 bytes long.
+            value: The value, at most 512 KiB long.
+
+        Returns:
+            The version of the new row.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return await self.write((Mutation(key, value),))
 
     async def delete(self, key: bytes) -> int:
-        """Delete a key and return the version of its tombstone, as :meth:`KeyValueClient.delete` does."""
+        """Delete a key. It is not an error if the key does not exist.
+
+        Args:
+            key: The key to delete.
+
+        Returns:
+            The version of the tombstone.
+
+        Raises:
+            KvStoreError: The write failed. See :meth:`write` for details.
+        """
         return await self.write((Mutation(key, deleted=True),))
 
     async def write(self, mutations: Sequence[Mutation]) -> int:
-        """Apply mutations and return the version of the last one, as :meth:`KeyValueClient.write` does."""
+        """Apply the last mutation of each key, and wait until a majority of its replicas have it on disk.
+
+        The call is not a transaction: a reader may see some of the mutations before the others.
+
+        Args:
+            mutations: Between 1 and 1,000 mutations, with at most 2 MiB of keys and values in total.
+
+        Returns:
+            The version of the last mutation.
+
+        Raises:
+            KvStoreError: The write failed or timed out. It may still take effect, unless the ``reason`` is
+                ``invalid_request``.
+        """
         return await self._call(_build_write(mutations))
 
     async def get(self, key: bytes, *, consistency: Consistency = Consistency.QUORUM) -> KeyValue | None:
-        """Return the newest row of a key or None, as :meth:`KeyValueClient.get` does."""
+        """Read the newest value of a key.
+
+        Args:
+            key: The key to read.
+            consistency: Whether to read a majority of the replicas, or only the replica of the connected node.
+
+        Returns:
+            The row, or None if the key does not exist or has been deleted.
+
+        Raises:
+            KvStoreError: The key is invalid, or the read failed or timed out.
+        """
         return await self._call(_build_get(key, consistency))
 
     async def scan(
@@ -414,7 +459,20 @@ class AsyncKeyValueClient:
         consistency: Consistency = Consistency.QUORUM,
         include_tombstones: bool = False,
     ) -> AsyncIterator[KeyValue]:
-        """Yield the rows in (token, key) order, as :meth:`KeyValueClient.scan` does."""
+        """Iterate over the rows in (token, key) order, which is the same on every node.
+
+        Args:
+            rows_max: The maximum number of rows, or 0 for no limit.
+            consistency: Whether to read a majority of the replicas, or only the partitions of the connected node. Use
+                ``LOCAL`` to compare replicas.
+            include_tombstones: Whether to include deleted rows.
+
+        Yields:
+            The newest row of each key.
+
+        Raises:
+            KvStoreError: The scan failed or timed out.
+        """
         operation = _build_scan(rows_max, consistency, include_tombstones)
 
         async def start(stub: Any, _seconds: float) -> tuple[Any, Any]:

@@ -1,7 +1,7 @@
 """Provides a blocking gRPC channel that verifies its server, as :class:`peerkit.rpc.channels.Channels` does.
 
-It does not run that pool on a background event loop. A process that has used ``grpc.aio`` cannot make calls in a forked
-child, and switching threads would make each call slower.
+It does not run that pool on a background event loop, because a process that has used ``grpc.aio`` cannot make calls in
+a forked child. The rule for retries, ``should_retry``, is the same for both.
 """
 
 from __future__ import annotations
@@ -23,9 +23,15 @@ from typing import Any, Self, cast
 import grpc
 
 from peerkit.rpc.channels import format_target, get_connect_seconds
-from peerkit.rpc.retries import Link, call_with_retries
 from peerkit.tls.credentials import Tls
-from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX, Pin, PreflightError, pin_without_preflight, verify_server
+from peerkit.tls.preflight import (
+    CONNECT_FAILURE_PREFIX,
+    Pin,
+    PreflightError,
+    pin_without_preflight,
+    should_retry,
+    verify_server,
+)
 
 #: A function that makes a call on a channel, with a timeout in seconds.
 _Operation = Callable[[grpc.Channel, float], Any]
@@ -67,9 +73,11 @@ class _ConnectError(grpc.RpcError):
 
 
 @dataclass(eq=False)
-class _PinnedChannel(Link):
+class _PinnedChannel:
     pin: Pin
     channel: grpc.Channel
+    has_connected: bool = False
+    has_failed: bool = False
 
 
 class _VerifiedChannel:
@@ -107,23 +115,21 @@ class _VerifiedChannel:
 
     def _invoke(self, timeout_seconds: float, operation: _Operation) -> tuple[Pin, Any]:
         """Run ``operation``, and return the pin of the server that it reached and its result."""
-        deadline = time.monotonic() + timeout_seconds
+        deadline, attempt = time.monotonic() + timeout_seconds, 0
+        while True:
+            current = self._get_channel(deadline, is_retry=attempt > 0)
+            try:
+                result = operation(current.channel, deadline - time.monotonic())
+            except grpc.RpcError as error:
+                if not should_retry(current.pin, error.code(), error.details() or "", attempt):
+                    raise
+                current.has_failed = True
+                attempt += 1
+            else:
+                current.has_connected = True
+                return current.pin, result
 
-        async def get_link(attempt: int, failed_pin: Pin | None) -> _PinnedChannel:
-            return self._get_channel(deadline, failed_pin, is_retry=attempt > 0)
-
-        async def send(link: _PinnedChannel) -> Any:
-            return operation(link.channel, deadline - time.monotonic())
-
-        # Both functions block instead of suspending, so the coroutine finishes in one step and needs no event loop.
-        try:
-            call_with_retries(get_link, send).send(None)
-        except StopIteration as stop:
-            link, result = stop.value
-            return link.pin, result
-        raise AssertionError("unreachable: a blocking call never suspends")
-
-    def _get_channel(self, deadline: float, failed_pin: Pin | None, *, is_retry: bool) -> _PinnedChannel:
+    def _get_channel(self, deadline: float, *, is_retry: bool) -> _PinnedChannel:
         if self._is_closed:
             raise ValueError("the channel is closed")
         if not self._lock.acquire(timeout=max(deadline - time.monotonic(), 0)):
@@ -134,6 +140,7 @@ class _VerifiedChannel:
                 return current
             # gRPC closes the old channel when the calls of other threads have finished and it is no longer referenced.
             self._current = None
+            failed_pin = current.pin if current and current.has_failed and not current.has_connected else None
             pin = None if is_retry else pin_without_preflight(self._tls, self._endpoint)
             if pin is None:
                 pin = self._verify(deadline, failed_pin)
@@ -178,8 +185,6 @@ class _ResponseStream:
     def __next__(self) -> Any:
         if self._pin is None:
             self._pin, response = self._invoke(self._read_first)
-            if response is None:
-                raise StopIteration
         else:
             response = next(self._call)
         # Otherwise a long scan would keep accepting the rows of a server that was denied after it started.
@@ -196,4 +201,4 @@ class _ResponseStream:
         self._call = self._start(channel, timeout_seconds)
         if self._is_cancelled:
             self._call.cancel()
-        return next(self._call, None)
+        return next(self._call)

@@ -32,7 +32,6 @@ from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
-from peerkit.rpc.retries import Link, call_with_retries
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.errors import TlsError
@@ -45,6 +44,7 @@ from peerkit.tls.preflight import (
     PreflightError,
     check_plaintext_server,
     pin_without_preflight,
+    should_retry,
     verify_server,
     warn_about_mismatch,
 )
@@ -170,13 +170,15 @@ def open_channel(endpoint: str, pin: Pin | None = None, **options: int) -> grpc.
 
 
 @dataclasses.dataclass(eq=False, slots=True)
-class _Link(Link):
+class _Link:
     """A channel of a pool, and the result of the pre-flight that preceded it."""
 
     endpoint: str
     channel: grpc.aio.Channel
     stub: Any
+    pin: Pin | None
     active_calls: int = 0
+    has_connected: bool = False
     is_denied: bool = False
     """Whether the channel was closed during its calls, because the server was put on the deny list."""
 
@@ -326,31 +328,35 @@ class Channels:
         forget_on: Collection[grpc.StatusCode],
     ) -> tuple[_Link, _T]:
         """Run ``operation``. Return its result and its link, which the caller must release."""
-        deadline = time.monotonic() + timeout_seconds
-
-        async def get_link(attempt: int, failed_pin: Pin | None) -> _Link:
+        deadline, attempt, failed_pin = time.monotonic() + timeout_seconds, 0, None
+        while True:
             link = self._find_link(endpoint)
             if link is None and attempt == 0:
                 link = self._open_without_preflight(endpoint)
-            return link or await self._connect(endpoint, deadline, failed_pin)
-
-        async def send(link: _Link) -> _T:
+            if link is None:
+                link = await self._connect(endpoint, deadline, failed_pin)
             link.active_calls += 1
             try:
-                return await operation(link.stub, deadline - time.monotonic())
+                result = await operation(link.stub, deadline - time.monotonic())
             except grpc.aio.AioRpcError as error:
-                if error.code() in forget_on:
+                is_retried = link.pin is not None and should_retry(
+                    link.pin, error.code(), error.details() or "", attempt
+                )
+                if is_retried or error.code() in forget_on:
                     self._retire(link)
                 self._release(link)
                 if link.pin is None:
                     await _check_for_tls(endpoint, error, deadline)
-                raise
+                if not is_retried:
+                    raise
+                attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
             except BaseException:
                 self._release(link)
                 link.raise_if_denied()
                 raise
-
-        return await call_with_retries(get_link, send)
+            else:
+                link.has_connected = True
+                return link, result
 
     def _release(self, link: _Link) -> None:
         link.active_calls -= 1
@@ -428,7 +434,7 @@ class Channels:
         self.forget(endpoint)  # Another call may have opened a link during the pre-flight.
         channel = open_channel(endpoint, pin, **self._options)
         stub = channel if self._stub is None else self._stub(channel)
-        link = self._links[endpoint] = _Link(endpoint, channel, stub, pin=pin)
+        link = self._links[endpoint] = _Link(endpoint, channel, stub, pin)
         self._open_links.add(link)
         self._schedule_deny_check()
         return link
@@ -454,7 +460,7 @@ def _is_usable(link: _Link, pin: Pin, tls: Tls) -> bool:
     # A call with wait_for_ready never reports that the server has a new certificate. Only the state shows it.
     if pin.certificates and link.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
         return False
-    return not link.has_failed and pin.is_current(tls)
+    return pin.is_current(tls)
 
 
 async def _check_for_tls(endpoint: str, error: grpc.aio.AioRpcError, deadline: float) -> None:
