@@ -48,14 +48,22 @@ class Phase(Enum):
 class Progress(Enum):
     """An event that can end a phase."""
 
-    VIEW_COMPLETE = "a member has sent a complete ACK"
-    STARTED = "the generation is on disk"
-    PEER_FOUND = "a peer is alive"
-    SEARCH_OVER = "no peer is alive, and the search time is over"
-    ADMITTED = "a peer has reached this node, and the known states have arrived"
-    UNREACHABLE = "the live peers have convicted this node, or never reached it"
-    REACHABLE = "a peer reaches or readmits this node, or no peer is alive"
-    RESUMED = "gossip is enabled again"
+    VIEW_COMPLETE = auto()
+    """A member has sent a complete ACK."""
+    STARTED = auto()
+    """The generation is on disk."""
+    PEER_FOUND = auto()
+    """A peer is alive."""
+    SEARCH_OVER = auto()
+    """No peer is alive, and the search time is over."""
+    ADMITTED = auto()
+    """A peer has reached this node, and the known states have arrived."""
+    UNREACHABLE = auto()
+    """The live peers have convicted this node, or never reached it."""
+    REACHABLE = auto()
+    """A peer reaches or readmits this node, or no peer is alive."""
+    RESUMED = auto()
+    """Gossip is enabled again."""
 
 
 #: The next phase, by phase and event. An event that is not listed has no effect.

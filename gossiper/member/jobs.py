@@ -285,6 +285,11 @@ class TaskJobs(_Jobs):
         self._application_loop.call_soon_threadsafe(create_task)
 
     async def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
+        # The function has a task of its own, because before Python 3.13 a failed TaskGroup leaves its parent task
+        # marked as cancelled. A run that has succeeded would then be repeated, and a callback would end.
+        return await asyncio.create_task(self._run_function(job, argument, execution))
+
+    async def _run_function(self, job: _Job, argument: object, execution: Execution | None) -> bool:
         _current_call.set((job, execution))
         task = asyncio.current_task()
         try:
@@ -300,6 +305,8 @@ class TaskJobs(_Jobs):
     async def _run_callback(self, job: _Job, subscription: Subscription) -> None:
         async for event in subscription:
             await self._call(job, event)
+            if _is_cancelled():  # The function has caught its cancellation.
+                return
 
     async def _run_leader_job(self, job: _Job, queue: RunQueue) -> None:
         work = set[asyncio.Task[None]]()
@@ -321,13 +328,10 @@ class TaskJobs(_Jobs):
     async def _execute(self, job: _Job, execution: Execution) -> None:
         has_succeeded = False
         try:
-            # The function has a task of its own, because before Python 3.13 a failed TaskGroup leaves its parent task
-            # marked as cancelled. A run that has succeeded would then be repeated.
-            has_succeeded = await asyncio.create_task(self._call(job, execution.argument, execution))
+            has_succeeded = await self._call(job, execution.argument, execution)
         finally:
             # A function that catches its cancellation and returns has not done its work either.
-            task = asyncio.current_task()
-            execution.was_cancelled = task is not None and task.cancelling() > 0
+            execution.was_cancelled = _is_cancelled()
             self._finish(job, execution, has_succeeded=has_succeeded)
 
     async def end_leader_jobs(self) -> None:
@@ -345,6 +349,11 @@ class TaskJobs(_Jobs):
         others = [task for task in tasks if self._tasks[task] is not self._stopping_job]
         others = [task for task in others if task.get_loop() is loop and not task.done()]
         await finish_or_cancel(others, self._runner.config.shutdown_grace_seconds, logger)
+
+
+def _is_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 async def _cancel(tasks: set[asyncio.Task[None]]) -> None:

@@ -1,8 +1,8 @@
 """The dedicated thread and event loop on which the protocol runs.
 
 The application can block its own event loop, compute for minutes or exhaust its thread pool without affecting gossip.
-The protocol thread waits for no lock that the application's threads take, and calls none of its log handlers. What can
-still stall it is listed in ``docs/in-a-web-service.md``.
+The protocol thread waits for no lock that the application's threads take, and calls none of its log handlers. The
+typical causes of a stall are listed in ``docs/in-a-web-service.md``.
 
 The loop is a standard asyncio loop even if the application uses uvloop, and all members in a process share it. It is
 never closed, because gRPC keeps scheduling callbacks on every loop that it has been used with.
@@ -94,7 +94,7 @@ async def run_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any,
     """Return the result of ``work``, which runs on ``loop``. That may be the caller's own.
 
     Raises:
-        asyncio.CancelledError: The caller was cancelled, and has cancelled ``work`` too.
+        asyncio.CancelledError: The caller was cancelled, and has cancelled ``work`` too, or ``loop`` is exiting.
     """
     if loop is asyncio.get_running_loop():
         return await work
@@ -105,6 +105,9 @@ async def run_on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any,
     except asyncio.CancelledError:
         call.cancel()
         raise
+    # These end the loop on which they are raised. Raising one again here would end the protocol's loop too.
+    if isinstance(call.task.exception(), SystemExit | KeyboardInterrupt):
+        raise asyncio.CancelledError
     return call.task.result()
 
 

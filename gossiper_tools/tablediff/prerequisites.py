@@ -136,7 +136,12 @@ def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) ->
         TableRejectedError: It is unknown which parent a reference means.
     """
     names = foreign_key.parent_columns
-    if parent.is_compared and foreign_key.covers_key(parent.selection):
+    if not parent.is_compared:
+        raise TableRejectedError(
+            f"it references {parent.label}, which was skipped; correct that, or leave that table out if its"
+            f" {', '.join(names)} means the same row in both databases"
+        )
+    if foreign_key.covers_key(parent.selection):
         keys = np.array(list(parent.reused_keys), np.uint64)
     elif _has_compared(parent, names) and _has_compared(child, foreign_key.columns):
         keys = parent.find_unmatched_keys()

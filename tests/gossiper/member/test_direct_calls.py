@@ -340,14 +340,33 @@ def _is_refused(member: Gossiper, endpoint: str) -> bool:
     return caught.value.is_refused
 
 
-def test_exit_during_a_coroutine_handler_ends_the_program() -> None:
-    async def work() -> None:
-        sys.exit()  # as the application's handler of SIGTERM would
+INTERRUPTED_PROGRAM = """
+import asyncio, signal, sys, threading
+from gossiper import AsyncGossiper, GossipConfig, Gossiper
 
-    async def main() -> None:
-        async with AsyncGossiper(GossipConfig.local()) as member:
-            member.handler("work")(work)
-            await member.call(member.endpoint, "work", timeout_seconds=60)
+def interrupt(*_):
+    raise {error}
 
-    with pytest.raises(SystemExit):
+async def work():
+    signal.raise_signal(signal.SIGTERM)
+
+async def main():
+    async with AsyncGossiper(GossipConfig.local()) as member:
+        member.handler("work")(work)
+        threading.Thread(target=caller.call, args=(member.endpoint, "work"), daemon=True).start()
+        await asyncio.sleep(30)
+
+signal.signal(signal.SIGTERM, interrupt)
+with Gossiper(GossipConfig.local()) as caller:
+    try:
         asyncio.run(main())
+    except {error}:
+        print("interrupted")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", ["SystemExit", "KeyboardInterrupt"])
+def test_signal_during_a_coroutine_handler_ends_the_program(error: str) -> None:
+    command = [sys.executable, "-c", INTERRUPTED_PROGRAM.format(error=error)]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=40, check=True).stdout == "interrupted\n"

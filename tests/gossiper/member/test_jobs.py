@@ -172,6 +172,26 @@ async def test_callback_survives_any_exception(cluster: Members, fail: Callable[
 
 
 @cluster_of(1)
+async def test_callback_whose_cleanup_fails_does_not_outlive_the_member(cluster: Members) -> None:
+    (member,), names = cluster.nodes, []
+
+    async def handle(event: Event) -> None:
+        if isinstance(event, UserEvent):
+            names.append(event.name)
+            try:
+                await asyncio.sleep(100)
+            finally:
+                raise OSError("the rollback failed")
+
+    member.on_event(handle)
+    for name in ("first", "second"):
+        await member.broadcast(name)
+    await member.stop()
+    await asyncio.sleep(200)
+    assert names == ["first"]
+
+
+@cluster_of(1)
 async def test_job_that_handles_the_failure_of_its_task_group_is_not_repeated(cluster: Members) -> None:
     (member,), attempts = cluster.nodes, []
 

@@ -106,7 +106,7 @@ def test_methods_keep_their_names() -> None:
 
 
 @pytest.mark.parametrize(("version_min", "version_max"), [(2, 2), (2, 3), (1, 2), (1, 9)])
-def test_overlapping_ranges_agree_on_the_highest_common_version(version_min: int, version_max: int) -> None:
+def test_overlapping_version_ranges_are_accepted(version_min: int, version_max: int) -> None:
     request = m.EchoRequest(replace(SENDER, version_min=version_min, version_max=version_max), 5)
     assert codec.decode_echo_request(codec.encode(request)) == request
 

@@ -329,6 +329,7 @@ async def test_decommissioned_member_is_not_shown_as_down_until_the_roster_drops
     assert [entry["status"] for entry in (await cluster.query(node, "status"))["nodes"]] == ["UN"]
 
 
+@pytest.mark.slow
 async def test_forgotten_member_is_shown_and_removed_and_its_partitions_are_recreated(cluster: Cluster) -> None:
     node, dead = await cluster.start(2, 1, forget_seconds=1)
     host_id, endpoint, lost_count = dead.gossiper.host_id, dead.gossiper.endpoint, dead.status().owned
