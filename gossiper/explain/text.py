@@ -369,9 +369,9 @@ def _list_peers(probes: Iterable[HistoryEntry], kind: str) -> list[str]:
 def _describe_indirect_probes(probes: Sequence[HistoryEntry]) -> str:
     """Return a clause that says which relays could or could not reach the endpoint, or "" if none were asked."""
     if successful_relays := _list_peers(probes, "relayed"):
-        return f"; but it replies to {_format_endpoints(successful_relays)}"
+        return f"; since the last reply, it was reached by {_format_endpoints(successful_relays)}"
     relays = _list_peers(probes, "asked")
-    return f"; nor does it reply to {_format_endpoints(relays)}" if relays else ""
+    return f"; nor through {_format_endpoints(relays)}" if relays else ""
 
 
 def _build_phi_rows(explanation: Explanation, level: SuspicionLevel, width: int) -> Iterator[tuple[str, str]]:

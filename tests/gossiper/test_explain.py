@@ -301,7 +301,7 @@ def test_broken_link_to_a_healthy_node_is_explained() -> None:
     explanation = explain_endpoint(cluster)
     assert explanation.reply_age_seconds is not None
     assert explanation.reply_age_seconds > 19
-    assert "replies to 10.0.0." in parse_rows(explanation)["No reply"]
+    assert "reached by 10.0.0." in parse_rows(explanation)["No reply"]
     assert not explanation.suspected_by
     with_probe_reply = replace(explanation, live_probe=ProbeResult(succeeded=True))
     assert "reply in time" in get_verdict(with_probe_reply)
