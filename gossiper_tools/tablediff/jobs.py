@@ -192,7 +192,9 @@ class TableJob(ABC):
         self.changes = ChangeSet(self.difference.first.keys, self.difference.only_second)
         self.exclude(self.list_exclusions())
         insert_count = int(is_in(self.difference.only_first, self.changes.upsert_keys).sum())
-        self.missing_count = insert_count + len(self._unsettled.only_first)
+        # A row whose key now belongs to another row is missing too, so its replacement must not be deleted.
+        displaced_count = int(np.isin(self.difference.keys, np.array(list(self.reused_keys), np.uint64)).sum())
+        self.missing_count = insert_count + displaced_count + len(self._unsettled.only_first)
         self.exclude({key: item for key, item in self.rejections.items() if item.cause is Cause.PERMANENT})
         if len(self.changes.keys) and self._target is None:
             self._target = create_target(self.create_request())

@@ -43,7 +43,7 @@ def undo(url: str, undo_file: str | os.PathLike[str], *, allow: Collection[str] 
 
     Raises:
         DatabaseError: The database is unreachable. Notes on the exception say how many rows were restored before.
-        TablesError: The file is damaged, or belongs to another database.
+        TablesError: The file is damaged, belongs to another database, or was undone before its rows changed again.
     """
     return UndoRun().execute(url, Path(undo_file), allow)
 
@@ -135,7 +135,11 @@ class UndoRun(Run[_UndoJob]):
             self.jobs = [_UndoJob(database, file, *entry) for entry in file.list_tables().items()]
             if not self.jobs:
                 raise TablesError(f"there is nothing to undo: the repair of {path} has not written any row")
+            was_undone = file.is_undone()
             self.compare(self.jobs)
+            # "Restored" would mislead a user who has picked the file of an earlier repair.
+            if was_undone and any(len(job.find_unmatched_keys()) for job in self.jobs):
+                raise TablesError(f"nothing was written: {path} has already been undone, and rows have changed since")
             self.write(None)
             return self.build_results()
 

@@ -149,7 +149,10 @@ class Run(ABC, Generic[J]):
     def list_partial_results(self) -> list[TableRepair]:
         """Return the results of the tables that were written before the repair was interrupted."""
         jobs = [job for job in self.jobs if self._apply and (job.counts.total() or job.unconfirmed_count)]
-        return [self._summarize(job, job.error or TablesError("the repair was interrupted"), ()) for job in jobs]
+        return [
+            self._summarize(job, job.error or TablesError("interrupted before the table was verified"), ())
+            for job in jobs
+        ]
 
     @contextmanager
     def note_partial_results(self) -> Iterator[None]:

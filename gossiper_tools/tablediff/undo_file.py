@@ -208,6 +208,12 @@ class UndoFile:
             for key, *digests in self._connection.execute(query, (table_id,)):
                 yield int(key, 16), SavedDigests(*(None if digest is None else int(digest, 16) for digest in digests))
 
+    def is_undone(self) -> bool:
+        """Return True if every row has been restored."""
+        query = "select 1 from rows where previous is not original or written is not original limit 1"
+        with self._translate_errors():
+            return not self._connection.execute(query).fetchall()
+
     def mark_restored(self, table_id: int, keys: Iterable[int]) -> None:
         """Record that rows are in their original state, so that any other state counts as a later change."""
         query = "update rows set previous = original, written = original where table_id = ? and key = ?"

@@ -161,7 +161,7 @@ def reject_referenced(foreign_key: ForeignKey) -> Rejection:
     child = foreign_key.child.name
     remedy = "clear or change those references by hand, and try again"
     if foreign_key.child != foreign_key.parent:
-        remedy = f"repair {child} too, with the referenced columns as this table's key, or else {remedy}"
+        remedy += f"; a repair can do that if it includes {child}, with the referenced columns as this table's key"
     return Rejection(f"rows in {child} reference it; {remedy}", Cause.REFERENCE)
 
 

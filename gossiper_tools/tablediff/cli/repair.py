@@ -66,7 +66,7 @@ Examples:
 """
 _UNDO_EPILOG: Final = """\b
 Exit status:
-  0    all rows are as they were before the repair
+  0    every change of the repair has been reverted
   1    failure, such as a file that belongs to another database
   2    invalid usage
   3    some rows were not restored, such as those that have changed since

@@ -70,7 +70,7 @@ def test_printed_command_reverts_the_repair(new_database: NewDatabase, capsys: p
         assert main(command) == 0
         assert read_rows(b) == ORIGINAL
     run_sql(b, "delete from t where id = 3")
-    assert (main(command), read_rows(b)) == (0, ORIGINAL[:1])
+    assert (main(command), read_rows(b)) == (1, ORIGINAL[:1])
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -88,8 +88,10 @@ def test_row_that_has_changed_since_is_left_alone(new_database: NewDatabase, kin
     repair(a, b, **APPLY)
     run_sql(b, f"delete from t where id = {key}", f"insert into t values ({key}, 1, 'mine')")
     (result,) = undo(b, "t.undo")
-    assert (result.completed, [row.key for row in result.unrepaired_rows]) == (False, [{"id": str(key)}])
-    assert read_rows(b) == sorted([(key, 1, "mine"), *(row for row in ORIGINAL if row[0] != key)])
+    kept = [(2, 1, "missing")] if key == 3 else []  # It may be the replacement of the row that cannot be restored.
+    assert not result.completed
+    assert [int(row.key["id"] or 0) for row in result.unrepaired_rows] == [*(row[0] for row in kept), key]
+    assert read_rows(b) == sorted([(key, 1, "mine"), *kept, *(row for row in ORIGINAL if row[0] != key)])
 
 
 KILL_AT_COMMIT: Final = """
@@ -158,7 +160,8 @@ def test_interrupted_undo_does_not_restore_a_row_twice(new_database: NewDatabase
         undo(target, "t.undo")
     assert read_rows(target) == ORIGINAL
     run_sql(target, "delete from t where id = 3")
-    undo(target, "t.undo")
+    with pytest.raises(TablesError, match="already"):
+        undo(target, "t.undo")
     assert read_rows(target) == ORIGINAL[:1]
 
 
@@ -174,3 +177,20 @@ def test_row_that_changes_again_during_the_undo_is_reported(new_database: NewDat
     with patch.object(Applier, "apply", apply_and_change):
         (result,) = undo(target, "t.undo")
     assert (result.inserted, result.remaining) == (1, 1)
+
+
+def test_replacement_stays_while_the_key_of_its_original_is_taken(new_database: NewDatabase) -> None:
+    source, target = (new_database("sqlite", TABLE, f"insert into t values ({key}, 0, 'ann')") for key in (2, 1))
+    repair(source, target, **APPLY)
+    run_sql(target, "insert into t values (1, 0, 'bob')")
+    assert not undo(target, "t.undo")[0].completed
+    assert read_rows(target) == [(1, 0, "bob"), (2, 0, "ann")]
+
+
+def test_used_file_does_not_claim_to_have_undone_a_later_repair(new_database: NewDatabase) -> None:
+    source, target = create_pair(new_database)
+    repair(source, target, **APPLY)
+    assert undo(target, "t.undo")[0].completed
+    repair(source, target, **APPLY | {"undo_file": None})
+    with pytest.raises(TablesError, match="already"):
+        undo(target, "t.undo")
