@@ -94,6 +94,37 @@ def must_propagate(error: BaseException, task: asyncio.Task[Any] | None) -> bool
     return isinstance(error, KeyboardInterrupt | SystemExit) and threading.current_thread() is threading.main_thread()
 
 
+async def call_in_task(function: Callable[[T], object], argument: T) -> BaseException | None:
+    """Return the exception that a plain or async function of the application raises, or None if it returns.
+
+    The call has a task of its own, so that it cannot end the caller. A function may cancel its task, and before Python
+    3.13, a failed ``TaskGroup`` leaves its task marked as cancelled.
+
+    Raises:
+        asyncio.CancelledError: The caller was cancelled, even if the function has caught that.
+    """
+
+    async def call() -> BaseException | None:
+        task = asyncio.current_task()
+        try:
+            if inspect.isawaitable(result := function(argument)):
+                await result
+        except BaseException as error:
+            if must_propagate(error, task):
+                raise
+            return error
+        return None
+
+    caller = asyncio.current_task()
+    try:
+        failure = await asyncio.create_task(call())
+    except asyncio.CancelledError as error:
+        failure = error
+    if caller is not None and caller.cancelling():
+        raise asyncio.CancelledError
+    return failure
+
+
 async def finish_or_cancel(tasks: Collection[asyncio.Task[None]], grace_seconds: float, logger: Logger) -> None:
     """Wait for the application's ``tasks``. Log and cancel those that are still running after ``grace_seconds``."""
     if not tasks:

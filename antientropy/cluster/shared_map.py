@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import inspect
 import os
 import re
 import threading
@@ -30,7 +29,7 @@ from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
-from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate, run_to_completion
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
 
 logger = get_logger(__name__)
 
@@ -382,15 +381,9 @@ class AsyncSharedMap(_MapBase):
         self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
 
     async def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
-        task = asyncio.current_task()
         async for change in self._watch():
-            try:
-                if inspect.isawaitable(result := callback(change)):
-                    await result
-            except BaseException as error:
-                if must_propagate(error, task):
-                    raise
-                logger.exception("a callback of the map %s failed", self._name)
+            if (error := await call_in_task(callback, change)) is not None:
+                logger.error("a callback of the map %s failed", self._name, exc_info=error)
 
 
 class SharedMap(_MapBase, MutableMapping[str, Any]):

@@ -229,6 +229,7 @@ class AsyncGossiper(GossiperBase):
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
         """
+        self._jobs.exempt_caller()
         await asyncio.shield(self._stop_after_jobs())  # The shutdown continues even if this call is cancelled.
 
     async def _stop_after_jobs(self) -> None:

@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
-from peerkit.tasks import finish_or_cancel, is_async_callable, must_propagate
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable
 
 logger = get_logger(__name__)
 
@@ -60,7 +60,7 @@ class _Job:
             logger.error("the %s raised an exception", self.name, exc_info=error)
 
 
-#: The job whose function is running in this thread or task, and its call unless it is an event callback.
+#: The job whose function is running in this thread, and its call unless it is an event callback.
 _current_call: Final[ContextVar[tuple[_Job | None, Execution | None]]] = ContextVar("call", default=(None, None))
 
 
@@ -173,10 +173,6 @@ class _Jobs(ABC):
             queues = dict(self._queues)
         if queues:
             self._loop.call(self._runner.report, JobsStopping())
-        # A job that stops its own member cannot return before the handover, and every successor would repeat it.
-        job, execution = _current_call.get()
-        if job in queues and execution is not None and job.schedule is not None:
-            self._finish(job, execution, has_succeeded=True)
         for job, queue in queues.items():
             queue.stop_consumer()
             if job.schedule is None:
@@ -191,6 +187,7 @@ class _Jobs(ABC):
         if not execution.is_finished:
             execution.is_finished = True
             self._loop.call(self._runner.report, RunFinished(job.role or "", outcome))
+            self._queues[job].record_finish()
 
 
 class ThreadJobs(_Jobs):
@@ -266,6 +263,8 @@ class TaskJobs(_Jobs):
     def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop, subscribe: Callable[[], Subscription]) -> None:
         super().__init__(runner, loop, subscribe)
         self._tasks: dict[asyncio.Task[None], _Job] = {}
+        self._function_tasks: dict[_Job, asyncio.Task[Any] | None] = {}
+        """The task in which each job's function was last called."""
         self._stopping_job: _Job | None = None
         """The job that called ``stop``, which must neither be waited for nor be cancelled."""
         self._application_loop: asyncio.AbstractEventLoop
@@ -284,43 +283,32 @@ class TaskJobs(_Jobs):
 
         self._application_loop.call_soon_threadsafe(create_task)
 
-    async def _call(self, job: _Job, argument: object, execution: Execution | None = None) -> bool:
-        # The function has a task of its own, because before Python 3.13 a failed TaskGroup leaves its parent task
-        # marked as cancelled. A run that has succeeded would then be repeated, and a callback would end.
-        return await asyncio.create_task(self._run_function(job, argument, execution))
+    async def _call(self, job: _Job, argument: object) -> bool:
+        def call(argument: object) -> object:
+            self._function_tasks[job] = asyncio.current_task()
+            return job.function(argument)
 
-    async def _run_function(self, job: _Job, argument: object, execution: Execution | None) -> bool:
-        _current_call.set((job, execution))
-        task = asyncio.current_task()
-        try:
-            if isinstance(result := job.function(argument), Awaitable):
-                await result
-        except BaseException as error:
-            if must_propagate(error, task):
-                raise
+        if (error := await call_in_task(call, argument)) is not None:
             job.log_failure(error)
-            return False
-        return True
+        return error is None
 
     async def _run_callback(self, job: _Job, subscription: Subscription) -> None:
         async for event in subscription:
             await self._call(job, event)
-            if _is_cancelled():  # The function has caught its cancellation.
-                return
 
     async def _run_leader_job(self, job: _Job, queue: RunQueue) -> None:
         work = set[asyncio.Task[None]]()
         try:
             async for execution in queue:
+                if job is self._stopping_job:
+                    break
                 await _cancel(work)  # The engine has ended that call, or it has finished.
                 if not execution.is_finished and execution.argument.is_active:
                     work = {asyncio.create_task(self._execute(job, execution))}
                     await asyncio.sleep(0)  # A task that is cancelled before it has started would report nothing.
                 else:
                     self._finish(job, execution, has_succeeded=False)
-            # If the member is stopping, it cancels this task after the grace period.
-            is_periodic_run = job.schedule is not None and self._is_stopped
-            if work and (is_periodic_run or job is self._stopping_job):
+            if work and job is self._stopping_job:
                 await asyncio.wait(work)
         finally:
             await _cancel(work)
@@ -328,15 +316,21 @@ class TaskJobs(_Jobs):
     async def _execute(self, job: _Job, execution: Execution) -> None:
         has_succeeded = False
         try:
-            has_succeeded = await self._call(job, execution.argument, execution)
+            has_succeeded = await self._call(job, execution.argument)
+        except asyncio.CancelledError:
+            execution.was_cancelled = True
+            raise
         finally:
-            # A function that catches its cancellation and returns has not done its work either.
-            execution.was_cancelled = _is_cancelled()
             self._finish(job, execution, has_succeeded=has_succeeded)
+
+    def exempt_caller(self) -> None:
+        """Record the job that is calling ``stop``, if any. A task that a job has only created does not count."""
+        for job, task in self._function_tasks.items():
+            if task is asyncio.current_task():
+                self._stopping_job = self._stopping_job or job
 
     async def end_leader_jobs(self) -> None:
         """Start no further run, and give the running jobs the grace period to finish before a successor takes over."""
-        self._stopping_job = self._stopping_job or _current_call.get()[0]
         self._stop_scheduling()
         await self._wait([task for task, job in self._tasks.items() if job.role is not None])
 
@@ -349,11 +343,6 @@ class TaskJobs(_Jobs):
         others = [task for task in tasks if self._tasks[task] is not self._stopping_job]
         others = [task for task in others if task.get_loop() is loop and not task.done()]
         await finish_or_cancel(others, self._runner.config.shutdown_grace_seconds, logger)
-
-
-def _is_cancelled() -> bool:
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
 
 
 async def _cancel(tasks: set[asyncio.Task[None]]) -> None:

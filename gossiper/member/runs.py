@@ -130,6 +130,17 @@ class RunQueue(ItemQueue[Execution]):
         """Ask the current call to return."""
         if self.current is not None:
             self.current.argument._end()  # noqa: SLF001 - Applications must not end a tenure.
+        self._wake_consumer()
+
+    def record_finish(self) -> None:
+        """Wake a consumer that has been stopped, and was waiting only for the current call."""
+        self._wake_consumer()
+
+    def _is_exhausted(self) -> bool:
+        # The consumer stays during the grace period of a call, because it must still cancel that at its timeout.
+        current = self.current
+        is_running = current is not None and current.argument._is_active and not current.is_finished  # noqa: SLF001 - see was_cut_short
+        return super()._is_exhausted() and not is_running
 
     def poll_guard(self) -> bool:
         """Return True if the current call is late in reporting its progress."""

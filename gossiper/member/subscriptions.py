@@ -118,7 +118,7 @@ class ItemQueue(Generic[T]):
     def _prepare_wait(self, loop: asyncio.AbstractEventLoop | None = None) -> Wakeup | None:
         """Return a signal to wait on, or None if an item is available or the queue is closed."""
         wakeup = self._wakeup = Wakeup(loop)
-        return None if self._items or self._closed else wakeup
+        return None if self._items or self._is_exhausted() else wakeup
 
     def _pop(self) -> T | None:
         """Remove and return the next item, or return None if the queue is empty."""

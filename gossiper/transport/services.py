@@ -57,9 +57,11 @@ class ApplicationServer:
             )
             try:
                 response: bytes | None = await _run_in_loop(self._loop, _handle_call(method, request, relayed_context))
-                return response
+            except (SystemExit, KeyboardInterrupt):  # It ends the application's loop, and must not end this one too.
+                raise asyncio.CancelledError from None
             finally:
                 relayed_context.is_finished = True
+            return response
 
         async def serve_stream(request: Any, context: Any) -> None:
             response = await serve(request, context)

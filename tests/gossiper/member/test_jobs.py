@@ -154,7 +154,14 @@ async def fail_in_task_group() -> None:
         tasks.create_task(raise_later(RuntimeError))
 
 
-@pytest.mark.parametrize("fail", [fail_in_task_group, partial(raise_later, BaseException)])
+async def cancel_own_task() -> None:
+    task = asyncio.current_task()
+    assert task is not None
+    task.cancel()
+    await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("fail", [fail_in_task_group, cancel_own_task, partial(raise_later, BaseException)])
 @cluster_of(1)
 async def test_callback_survives_any_exception(cluster: Members, fail: Callable[[], Any]) -> None:
     (member,), names = cluster.nodes, []
@@ -335,18 +342,39 @@ async def test_job_can_stop_its_own_member(cluster: Members, *, is_periodic: boo
     assert durations == [pytest.approx(0, abs=0.5)]
 
 
+@pytest.mark.parametrize("is_stopped_by_own_task", [True, False])
 @cluster_of(3)
-async def test_job_that_stops_its_own_member_is_not_repeated(cluster: Members) -> None:
-    stopped: list[AsyncGossiper] = []
+async def test_run_that_stops_its_member_has_not_succeeded(cluster: Members, *, is_stopped_by_own_task: bool) -> None:
+    completed_attempts = []
 
-    async def stop(member: AsyncGossiper, _run: Run) -> None:
-        stopped.append(member)
-        await member.stop()
+    async def work(member: AsyncGossiper, run: Run) -> None:
+        if run.attempt == 1 and is_stopped_by_own_task:
+            await member.stop()
+            raise OSError("the database is gone")
+        if run.attempt == 1:
+            await asyncio.gather(member.stop(), asyncio.sleep(20))
+        completed_attempts.append(run.attempt)
 
     for member in cluster.nodes:
-        member.run_periodically("job", partial(stop, member), interval_seconds=365 * 86_400)
-    await asyncio.sleep(30)
-    assert len(stopped) == 1
+        member.run_periodically("job", partial(work, member), interval_seconds=365 * 86_400)
+    await asyncio.sleep(60)
+    assert completed_attempts == [2]
+
+
+@cluster_of(1)
+async def test_run_times_out_while_its_member_stops(cluster: Members) -> None:
+    (member,), has_started, completed_runs = cluster.nodes, asyncio.Event(), []
+    grace_seconds = member.config.shutdown_grace_seconds
+
+    async def work(run: Run) -> None:
+        has_started.set()
+        await asyncio.sleep(grace_seconds / 2)
+        completed_runs.append(run)
+
+    member.run_periodically("job", work, interval_seconds=86_400, timeout_seconds=grace_seconds / 4)
+    await has_started.wait()
+    await member.stop()
+    assert completed_runs == []
 
 
 def test_coroutine_that_a_plain_function_returns_counts_as_a_failure(eventually: Callable[..., None]) -> None:
