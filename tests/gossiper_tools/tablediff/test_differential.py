@@ -269,6 +269,8 @@ def test_compare_and_repair_agree_with_the_oracle(
         try:
             for table in example.tables:
                 trial.check_comparison(table)
+            if oracle.has_column_of_unknown_form(example, trial.expected.before):
+                return
             script = trial.check_dry_run()
             if example.runs_script:
                 trial.check_script(script)

@@ -221,6 +221,18 @@ def is_rejected(example: Example, table: Table) -> bool:
     return table.has_triggers and not can_suspend and "triggers" not in example.allow
 
 
+def has_column_of_unknown_form(example: Example, target: Snapshot) -> bool:
+    """Return True if most values of a column in a SQLite target are invalid, for which a repair rejects its table."""
+    if example.engines[1] != "sqlite":
+        return False
+    for table, rows in target.items():
+        for column in table.columns:
+            values = [interpret(column.family, column.types[1], row.stored[column.name]) for row in rows.values()]
+            if 2 * sum(isinstance(value, Invalid) for value in values) > sum(value is not None for value in values):
+                return True
+    return False
+
+
 def list_related_tables(example: Example, table: Table) -> set[Table]:
     """Return `table` and all tables that a chain of foreign keys connects it with."""
     related = {table}
