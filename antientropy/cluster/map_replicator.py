@@ -12,7 +12,8 @@ These rules hold:
    pulls from every peer that replies, because its file may be old.
 5. A member creates an empty map only if the map exists nowhere. It is in no file if the cluster has no record of one
    (see ``gossiper.core.saved_maps``). It is in no memory if every member and seed has replied so, or has no process.
-   A seed that has just started may not know its cluster yet, so a member creates nothing in its first intervals.
+6. A seed that has just started may not know its cluster yet, so no member is the first to serve in its first intervals.
+   A file is enough only in a cluster of one machine, whose members can all be asked.
 """
 
 from __future__ import annotations
@@ -344,7 +345,7 @@ class MapReplicator:
     # --- starting ---
 
     async def _join(self, timeout_seconds: float) -> None:
-        """Get a complete copy, or create the map. See rules 4 and 5."""
+        """Get a complete copy, or create the map. See rules 4 to 6."""
         await self._load_file_if_present()
         peers = [view.endpoint for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
         problems = [f"the first attempt to ask {', '.join([*peers, 'the seeds'])} has not finished"]
@@ -404,7 +405,10 @@ class MapReplicator:
     def _list_obstacles(self, doubts: Mapping[str, str]) -> list[str]:
         """Return the reasons why this member must not be the first to serve the map."""
         problems = [f"{peer} may have entries ({doubt})" for peer, doubt in doubts.items()]
-        if self._is_complete:
+        is_new = self._gossiper.info().uptime_seconds < _DISCOVERY_INTERVALS * self._gossiper.config.interval_seconds
+        if is_new and not (self._is_complete and self._is_on_one_machine()):
+            problems.append("this member has just started, and its cluster may not have found it yet")
+        elif self._is_complete:
             # Otherwise one machine that stays off would keep the whole cluster from restarting.
             if problems and not any(map(self._gossiper.is_alive, doubts)):
                 self._warn("start", f"starting from the file, which may lack newer writes: {'; '.join(problems)}")
@@ -413,9 +417,12 @@ class MapReplicator:
             problems.append("it has been saved, but no member has it open, so start a member that has its file")
         elif self.table.root:
             problems.append("its last member has stopped during the copy, so another start creates an empty map")
-        elif self._gossiper.info().uptime_seconds < _DISCOVERY_INTERVALS * self._gossiper.config.interval_seconds:
-            problems.append("this member has just started, and its cluster may not have found it yet")
         return problems
+
+    def _is_on_one_machine(self) -> bool:
+        """Return True if the members share a range of loopback ports, as those of ``Gossiper("shop")`` do."""
+        config = self._gossiper.config
+        return config.listen.startswith("127.0.0.1:") and "-" in config.listen and config.seeds == (config.listen,)
 
     async def _pull_from_all(self, peers: list[str]) -> dict[str, _Description | Exception]:
         """Pull from ``peers``, and return the description or the error of each."""

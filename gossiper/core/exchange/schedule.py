@@ -5,6 +5,7 @@
   need every round.
 * While it is catching up (see ``catch_up``), it does so in every fifth round too.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
+* A cluster that has lost all of its seeds calls them in every round, because the next one to start cannot find it.
 
 Source: Cassandra's ``Gossiper.GossipTask``.
 """
@@ -31,6 +32,8 @@ CONTACTS_PER_UNREACHABLE: Final = 2
 #: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
 #: separately would never merge.
 SEED_ALIAS_PROBABILITY: Final = 0.5
+#: The number of seeds that one member calls in a round while none is alive. Clusters usually list two or three hosts.
+LOST_SEEDS_CONTACTED_MAX: Final = 4
 
 
 class ExchangeSchedule:
@@ -71,14 +74,13 @@ class ExchangeSchedule:
         if self._catch_up.awaits_first_poll:
             return self._catch_up.poll()
         self._round += 1
-        may_hurry = not self._health.is_overloaded and self._catch_up.peer is None
         is_due = self._round % self._idle_rounds == 0
-        if may_hurry:
-            is_due |= self._active_rounds > 0 or not self._overlay.neighbors
-            self._active_rounds = max(0, self._active_rounds - 1)
-        if is_due:
-            return self._choose_peers()
-        return self._choose_unreachable(self._list_unreachable()) if may_hurry else []
+        if self._health.is_overloaded or self._catch_up.peer is not None:
+            return self._choose_peers() if is_due else []
+        is_due |= self._active_rounds > 0 or not self._overlay.neighbors
+        self._active_rounds = max(0, self._active_rounds - 1)
+        peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
+        return list(dict.fromkeys(peers + self._choose_lost_seeds()))
 
     def _choose_peers(self) -> list[str]:
         neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
@@ -98,6 +100,20 @@ class ExchangeSchedule:
     def _choose_unreachable(self, peers: list[str]) -> list[str]:
         probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)
         return [self._rng.choice(peers)] if peers and self._rng.random() < probability else []
+
+    def _choose_lost_seeds(self) -> list[str]:
+        """Return seeds to call if all known ones are down. One that starts would otherwise be alone for minutes."""
+        state = self._state
+        if state.endpoint in self.seeds or any(map(state.is_live_member, self.seeds)):
+            return []
+        # A seed that has never been a member may be the name of a load balancer in front of live ones.
+        if not any(seed in state.table for seed in self.seeds):
+            return []
+        if self._rng.random() >= CONTACTS_PER_UNREACHABLE / (len(state.peers.live) + 1):
+            return []
+        # The first process on a host takes the first port of its range.
+        first_seeds = {seed.rpartition(":")[0]: seed for seed in reversed(self.seeds)}
+        return self._rng.sample(list(first_seeds.values()), min(len(first_seeds), LOST_SEEDS_CONTACTED_MAX))
 
     def _choose_seed(self, partners: list[str], live_count: int, unreachable_count: int) -> list[str]:
         """Return a seed with probability S / (L + U), or always if no peer is live (CASSANDRA-150).

@@ -323,6 +323,26 @@ def test_only_seed_that_is_replaced_waits_for_its_cluster(seed: int) -> None:
     run(scenario())
 
 
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("host", "directory"), [("127.0.0.2", "old"), ("127.0.0.3", "old"), ("127.0.0.3", "new")])
+def test_first_seed_to_return_waits_for_its_cluster(seed: int, host: str, directory: str, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        seeds = tuple(f"127.0.0.{number}:7000-7019" for number in (2, 3, 4))
+        async with MemoryCluster(seed=seed, seeds=seeds) as cluster:
+            first, holder = await cluster.start_node("127.0.0.2:7000"), await cluster.start_node("127.0.0.9:7000")
+            async with AsyncSharedMap(holder, "flags") as flags:
+                async with AsyncSharedMap(first, "flags", path=tmp_path / "old"):
+                    pass
+                await cluster.stop(first)
+                await flags.set("key", 1)
+                await asyncio.sleep(seed * 4)
+                member = await cluster.start_node(f"{host}:7000")
+                async with AsyncSharedMap(member, "flags", path=tmp_path / directory) as copy:
+                    assert copy == {"key": 1}
+
+    run(scenario())
+
+
 @in_cluster
 async def test_start_can_be_repeated_after_any_number_of_cancellations(maps: Maps) -> None:
     flags = AsyncSharedMap(maps.members[0], "flags")
@@ -468,6 +488,23 @@ async def test_changes_start_with_the_entries_and_end_with_the_map(maps: Maps) -
     await asyncio.sleep(1)
     await b.stop()
     assert await task == received == [("old", 1, False), ("new", None, False), ("old", None, True)]
+
+
+@in_cluster
+async def test_callback_that_cancels_its_own_task_receives_the_next_change(maps: Maps) -> None:
+    flags, keys = await maps.open(0), []
+
+    async def record(change: MapChange) -> None:
+        keys.append(change.key)
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        await asyncio.sleep(0)
+
+    flags.on_change(record)
+    await flags.update({"first": 1, "second": 2})
+    await asyncio.sleep(1)
+    assert sorted(keys) == ["first", "second"]
 
 
 def test_blocking_map_is_a_mutable_mapping() -> None:
