@@ -8,6 +8,7 @@ Each operation is defined once, without I/O, as an ``_Operation``. The clients d
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from gossiper_tools.kvstore.errors import REASON_KEY, KvStoreError, UnreachableE
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, describe_connection_error, merge_options
+from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, describe_connection_error, is_cancelling, merge_options
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials
@@ -120,7 +121,7 @@ def _build_get(key: bytes, consistency: Consistency) -> _Operation[KeyValue | No
     def parse(reply: pb.GetResponse) -> KeyValue | None:
         return KeyValue(key, reply.value, reply.version) if reply.found else None
 
-    return _Operation("Get", pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[consistency]), parse)
+    return _Operation("Get", pb.GetRequest(key=key, consistency=_CONSISTENCY_TO_PB[Consistency(consistency)]), parse)
 
 
 def _build_scan(rows_max: int, consistency: Consistency, include_tombstones: bool) -> _Operation[list[KeyValue]]:
@@ -128,7 +129,9 @@ def _build_scan(rows_max: int, consistency: Consistency, include_tombstones: boo
         return [KeyValue(row.key, row.value, row.version, row.deleted) for row in reply.rows]
 
     request = pb.ScanRequest(
-        rows_max=rows_max, consistency=_CONSISTENCY_TO_PB[consistency], include_tombstones=include_tombstones
+        rows_max=rows_max,
+        consistency=_CONSISTENCY_TO_PB[Consistency(consistency)],
+        include_tombstones=include_tombstones,
     )
     return _Operation("Scan", request, parse)
 
@@ -157,6 +160,13 @@ def _translate_errors(address: str) -> Iterator[None]:
         yield
     except grpc.RpcError as error:  # This includes the errors of grpc.aio.
         raise _convert_error(address, error) from None
+    except grpc.aio.UsageError:
+        raise ValueError("the channel is closed") from None
+    except asyncio.CancelledError:
+        # gRPC raises this in the calls of a channel that is closed, which would end a task that nobody has cancelled.
+        if is_cancelling():
+            raise
+        raise KvStoreError(f"the client of {address} was closed during the call") from None
 
 
 def _convert_error(address: str, error: grpc.RpcError) -> KvStoreError:
@@ -183,12 +193,12 @@ class KeyValueClient:
     Use it as a context manager, or call :meth:`close` when you are done. It connects on the first request.
 
     Requests fail with :class:`KvStoreError`, whose ``reason`` is the node's reason code. If the node does not respond,
-    the error is its subclass ``UnreachableError``.
+    ``reason`` is empty.
 
     Args:
         address: The ``host:port`` of a node's client listener.
         timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
-            is unresponsive for this long plus 10 seconds.
+            is unresponsive for this long, which it may notice up to 10 seconds later.
         **credentials: At most one of ``secret``, ``secret_file``, ``tls`` (with ``tls_roles``) and ``plaintext``, as in
             :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 
@@ -340,7 +350,7 @@ class AsyncKeyValueClient:
     Args:
         address: The ``host:port`` of a node's client listener.
         timeout_seconds: The deadline of each call, in seconds. A :meth:`scan` may take longer, but fails if the node
-            is unresponsive for this long plus 10 seconds.
+            is unresponsive for this long, which it may notice up to 10 seconds later.
         **credentials: At most one of ``secret``, ``secret_file``, ``tls`` (with ``tls_roles``) and ``plaintext``, as in
             :class:`gossiper.GossipConfig`. By default, ``GOSSIPER_SECRET`` or the user's private secret is used.
 

@@ -634,7 +634,7 @@ def describe_connection_error(details: str) -> str:
     if "Connection refused" in details:
         return "connection refused; is the node running?"
     if "Socket closed" in details:
-        return "the server closed the connection; unless it uses plaintext too, it needs its secret or a certificate"
+        return "the server closed the connection; it has stopped, or it rejects plaintext or this secret or certificate"
     if "HTTP/2" in details:
         return "the server does not speak gRPC; is that the right port?"
     if "resolv" in details or "resolution" in details:

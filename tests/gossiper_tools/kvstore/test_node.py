@@ -20,6 +20,7 @@ from gossiper_tools.kvstore import (
     KeyValue,
     KeyValueClient,
     KvStoreConfig,
+    KvStoreError,
     KvStoreNode,
     Mutation,
 )
@@ -62,6 +63,19 @@ async def test_node_serves_requests_and_counts_its_rows(tmp_path: Path) -> None:
         with pytest.raises(UnreachableError):
             await client.get(b"b")
     await node.stop()
+
+
+async def test_closing_a_client_fails_its_scan_without_cancelling_the_reader(tmp_path: Path) -> None:
+    async with KvStoreNode(make_config(tmp_path)) as node, AsyncKeyValueClient(node.addresses.clients) as client:
+        for number in range(20):
+            await client.put(b"%d" % number, bytes(500_000))
+        rows = client.scan()
+        await anext(rows)
+        await client.close()
+        with pytest.raises(KvStoreError, match="closed"):
+            _ = [row async for row in rows]
+        with pytest.raises(ValueError, match="closed"):
+            await client.get(b"key")
 
 
 async def test_blocking_scan_of_an_empty_store_yields_nothing(tmp_path: Path) -> None:
