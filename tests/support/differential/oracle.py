@@ -7,7 +7,7 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from differential.column_types import COLLIDING_KEYS, MARIADB, POSTGRESQL, SQLITE, interpret
+from differential.column_types import COLLIDING_KEYS, MARIADB, POSTGRESQL, SQLITE, Invalid, interpret
 from differential.databases import AUDIT_TABLE, CHECK_LIMIT, Database, Servers
 from differential.generator import CONDITIONS, FILTER_COLUMN, SOURCE, TARGET, Column, Example, Table
 
@@ -223,11 +223,11 @@ def is_rejected(example: Example, table: Table) -> bool:
 
 def has_column_of_unknown_form(example: Example, target: Snapshot) -> bool:
     """Return True if most values of a column in a SQLite target are invalid, for which a repair rejects its table."""
-    if example.engines[1] != "sqlite":
+    if example.engines[TARGET] != SQLITE:
         return False
     for table, rows in target.items():
         for column in table.columns:
-            values = [interpret(column.family, column.types[1], row.stored[column.name]) for row in rows.values()]
+            values = [row.values[column.name] for row in rows.values()]
             if 2 * sum(isinstance(value, Invalid) for value in values) > sum(value is not None for value in values):
                 return True
     return False
