@@ -138,7 +138,7 @@ def _find_holders(child: TableJob, parent: TableJob, foreign_key: ForeignKey) ->
     names = foreign_key.parent_columns
     if not parent.is_compared:
         raise TableRejectedError(
-            f"it references {parent.label}, which was skipped; correct that, or leave that table out if its"
+            f"it references {parent.label}, which was skipped; correct that, or repair without that table if its"
             f" {', '.join(names)} means the same row in both databases"
         )
     if foreign_key.covers_key(parent.selection):

@@ -43,7 +43,8 @@ def undo(url: str, undo_file: str | os.PathLike[str], *, allow: Collection[str] 
 
     Raises:
         DatabaseError: The database is unreachable. Notes on the exception say how many rows were restored before.
-        TablesError: The file is damaged, belongs to another database, or was undone before its rows changed again.
+        TablesError: The file is damaged, belongs to another database, names a table that does not exist, or was undone
+            before its rows changed again.
     """
     return UndoRun().execute(url, Path(undo_file), allow)
 
@@ -56,6 +57,16 @@ def _connect(url: str, allow: Collection[str]) -> Iterator[Database]:
         except KeyboardInterrupt:
             database.cancel()  # A server does not notice a closed connection until its query has finished.
             raise
+
+
+def _check_tables_exist(database: Database, file: UndoFile) -> None:
+    """Refuse a file with a missing table. If that was renamed, its children would be restored under other parents."""
+    for saved in file.list_tables().values():
+        if saved.table_name not in database.search_tables(saved.schema, saved.name):
+            raise TablesError(
+                f"nothing was written: {saved.table_name} no longer exists, or this user cannot see it; rename it back"
+                " or create it again"
+            )
 
 
 class _UndoJob(TableJob):
@@ -135,6 +146,7 @@ class UndoRun(Run[_UndoJob]):
             self.jobs = [_UndoJob(database, file, *entry) for entry in file.list_tables().items()]
             if not self.jobs:
                 raise TablesError(f"there is nothing to undo: the repair of {path} has not written any row")
+            _check_tables_exist(database, file)
             was_undone = file.is_undone()
             self.compare(self.jobs)
             # "Restored" would mislead a user who has picked the file of an earlier repair.

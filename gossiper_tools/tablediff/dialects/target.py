@@ -229,6 +229,7 @@ class Target(ABC):
             TableRejectedError: The user has not accepted the risk.
         """
         if risk is Risk.TRIGGERS:
+            problem += "; a row that swaps a unique value is deleted and inserted again"
             problem += "; an undo does not revert what a trigger writes"
         if risk not in self.database.allowed_risks:
             raise TableRejectedError(f"{self.table.name}: {problem}; to accept this risk, use --allow {risk}")

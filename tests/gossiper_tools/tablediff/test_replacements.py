@@ -8,7 +8,7 @@ from typing import Any, Final
 import pytest
 from sql_servers import NewDatabase, run_sql, running_mariadb
 
-from gossiper_tools.tablediff import TableRejectedError, compare, repair, repair_schema, undo
+from gossiper_tools.tablediff import TableRejectedError, TablesError, compare, repair, repair_schema, undo
 
 P, M, S = KINDS = ("postgresql", "mariadb", "sqlite")
 OPTIONS: Final[dict[str, Any]] = {"source": "A", "lag_seconds": 0}
@@ -219,3 +219,14 @@ def test_child_of_a_skipped_table_gets_no_other_parent(new_database: NewDatabase
     results = repair_schema(a, b, apply=True, **OPTIONS)
     assert run_sql(b, OWNERS) == []
     assert [result.outcome for result in results] == ["skipped", "skipped"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_undo_writes_nothing_while_one_of_its_tables_is_renamed(new_database: NewDatabase, kind: str) -> None:
+    a = new_database(kind, *SHOP)
+    b = new_database(kind, *SHOP, "insert into users values (1, 'bob')", "insert into orders values (1, 1)")
+    repair_schema(a, b, apply=True, undo_file="shop.undo", **OPTIONS)
+    run_sql(b, "insert into users values (1, 'eve')", "alter table users rename to people")
+    with pytest.raises(TablesError, match="users"):
+        undo(b, "shop.undo")
+    assert run_sql(b, "select * from orders") == []

@@ -374,9 +374,10 @@ class Expectation:
         changes_unique = any(columns & unique_names for columns in difference.changed.values())
         if example.is_restricted and example.engines[TARGET] == MARIADB and "hidden-references" not in example.allow:
             return bool(difference.only_second) or changes_unique
-        # A row that others refer to cannot be deleted temporarily. It can release a unique value only through NULL.
+        # A row that others refer to can be deleted temporarily only with the privilege to suspend foreign keys.
         is_referenced = any(reference.parent is table for each in example.tables for reference in each.references)
-        return is_referenced and all(each.is_required[TARGET] for each in table.unique) and self._has_conflict(table)
+        may_be_stuck = example.is_restricted or all(each.is_required[TARGET] for each in table.unique)
+        return is_referenced and may_be_stuck and self._has_conflict(table)
 
     def _has_conflict(self, table: Table) -> bool:
         """Return True if a source row needs unique values that another row of the target holds."""
