@@ -102,7 +102,8 @@ class _MapBase(Mapping[str, Any]):
         replicator = self._replicator
         if replicator is None or not replicator.is_serving:
             raise NotRunningError(
-                f"the map {self._name!r} is not running in this process; start it after its gossiper and after any fork"
+                f"the map {self._name!r} is not running in this process: it has stopped, or must be started after its "
+                "gossiper and after any fork"
             )
         return replicator
 
