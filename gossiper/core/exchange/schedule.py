@@ -5,7 +5,7 @@
   need every round.
 * While it is catching up (see ``catch_up``), it does so in every fifth round too.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
-* A cluster that has lost all of its seeds calls them in every round, because the next one to start cannot find it.
+* A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
 
 Source: Cassandra's ``Gossiper.GossipTask``.
 """
@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
+from gossiper.core.endpoints import parse_endpoint
 from gossiper.core.exchange.catch_up import CatchUp
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.messages import Liveness
@@ -32,8 +33,10 @@ CONTACTS_PER_UNREACHABLE: Final = 2
 #: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
 #: separately would never merge.
 SEED_ALIAS_PROBABILITY: Final = 0.5
-#: The number of seeds that one member calls in a round while none is alive. Clusters usually list two or three hosts.
-LOST_SEEDS_CONTACTED_MAX: Final = 4
+#: The number of seed hosts that one member searches in a round. Clusters usually list two or three.
+SEARCHED_HOSTS_MAX: Final = 3
+#: The number of ports of such a host that a round tries besides the first. A range of 20 then takes ten rounds.
+SEARCHED_PORTS_PER_ROUND: Final = 2
 
 
 class ExchangeSchedule:
@@ -55,6 +58,7 @@ class ExchangeSchedule:
     ) -> None:
         self.seeds: tuple[str, ...] = ()
         self.silent_seeds: dict[str, None] = {}
+        self._seeds_by_host: dict[str, list[str]] = {}
         self._catch_up = catch_up
         self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
         self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
@@ -64,6 +68,9 @@ class ExchangeSchedule:
     def set_seeds(self, seeds: Iterable[str]) -> None:
         """Replace the seeds."""
         self.seeds = tuple(dict.fromkeys(seeds))
+        self._seeds_by_host = {}
+        for seed in self.seeds:
+            self._seeds_by_host.setdefault(parse_endpoint(seed)[0], []).append(seed)
 
     def record_difference(self) -> None:
         """Record that a peer's view differs from the local one, or probably does."""
@@ -80,7 +87,7 @@ class ExchangeSchedule:
         is_due |= self._active_rounds > 0 or not self._overlay.neighbors
         self._active_rounds = max(0, self._active_rounds - 1)
         peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
-        return list(dict.fromkeys(peers + self._choose_lost_seeds()))
+        return list(dict.fromkeys(peers + self._search_lost_hosts()))
 
     def _choose_peers(self) -> list[str]:
         neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
@@ -101,19 +108,26 @@ class ExchangeSchedule:
         probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)
         return [self._rng.choice(peers)] if peers and self._rng.random() < probability else []
 
-    def _choose_lost_seeds(self) -> list[str]:
-        """Return seeds to call if all known ones are down. One that starts would otherwise be alone for minutes."""
+    def _search_lost_hosts(self) -> list[str]:
+        """Return seeds on the hosts without a live member. By chance alone, two clusters would stay apart for hours."""
+        hosts = list(filter(self._is_lost, self._seeds_by_host.values()))
+        if not hosts or self._rng.random() >= CONTACTS_PER_UNREACHABLE / (len(self._state.peers.live) + 1):
+            return []
+        peers = []
+        for seeds in self._rng.sample(hosts, min(len(hosts), SEARCHED_HOSTS_MAX)):
+            # The first process on a host takes the first port, and a shared map waits only briefly to be found.
+            peers.append(seeds[0])
+            start = self._round * SEARCHED_PORTS_PER_ROUND
+            peers += [seeds[(start + offset) % len(seeds)] for offset in range(SEARCHED_PORTS_PER_ROUND)]
+        return peers
+
+    def _is_lost(self, seeds: list[str]) -> bool:
         state = self._state
-        if state.endpoint in self.seeds or any(map(state.is_live_member, self.seeds)):
-            return []
-        # A seed that has never been a member may be the name of a load balancer in front of live ones.
-        if not any(seed in state.table for seed in self.seeds):
-            return []
-        if self._rng.random() >= CONTACTS_PER_UNREACHABLE / (len(state.peers.live) + 1):
-            return []
-        # The first process on a host takes the first port of its range.
-        first_seeds = {seed.rpartition(":")[0]: seed for seed in reversed(self.seeds)}
-        return self._rng.sample(list(first_seeds.values()), min(len(first_seeds), LOST_SEEDS_CONTACTED_MAX))
+        if state.endpoint in seeds or any(map(state.is_live_member, seeds)):
+            return False
+        # A name or a load balancer that stands for live members would otherwise be called in every round for ever.
+        # Seeds are taken for the members' own addresses once any of them has been a member's endpoint.
+        return any(seed in state.table for seed in self.seeds)
 
     def _choose_seed(self, partners: list[str], live_count: int, unreachable_count: int) -> list[str]:
         """Return a seed with probability S / (L + U), or always if no peer is live (CASSANDRA-150).

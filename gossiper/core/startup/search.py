@@ -357,8 +357,13 @@ class Search:
     def _build_search_error(self) -> JoinError:
         cluster_name, peers = self._state.cluster_name, self.targets.current
         outcomes = [self.targets.outcomes.get(peer) for peer in peers]
-        details = ["no reply yet" if outcome is None else outcome.detail for outcome in outcomes]
-        attempts = [f"{peer} ({detail})" for peer, detail in zip(peers, details, strict=True)]
+        peers_by_detail: dict[str, list[str]] = {}
+        for peer, outcome in zip(peers, outcomes, strict=True):
+            detail = "no reply yet" if outcome is None else outcome.detail
+            if outcome is not None and outcome.reason == CONNECTION_REFUSED:
+                detail = "connection refused"  # The text of gRPC names the port, so a range would repeat it.
+            peers_by_detail.setdefault(detail, []).append(peer)
+        attempts = [f"{format_port_ranges(group)} ({detail})" for detail, group in peers_by_detail.items()]
         if {outcome and outcome.reason for outcome in outcomes} == {UNTRUSTED}:
             return JoinError(f"cannot join cluster {cluster_name!r} through {attempts[0]}")
         problem = (
