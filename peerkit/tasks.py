@@ -7,6 +7,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextvars import ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
@@ -19,6 +20,8 @@ T = TypeVar("T")
 
 #: How long a stopping member waits for a task to handle its cancellation.
 _CANCELLATION_SECONDS: Final = 0.1
+#: The task in which :func:`call_in_task` runs a function, and the task that waits for it.
+_call_tasks: Final[ContextVar[tuple[object, object]]] = ContextVar("call_tasks", default=(None, None))
 
 
 class WorkerPool(ThreadPoolExecutor):
@@ -106,6 +109,7 @@ async def call_in_task(function: Callable[[T], object], argument: T) -> BaseExce
 
     async def call() -> BaseException | None:
         task = asyncio.current_task()
+        _call_tasks.set((task, caller))
         try:
             if inspect.isawaitable(result := function(argument)):
                 await result
@@ -123,6 +127,11 @@ async def call_in_task(function: Callable[[T], object], argument: T) -> BaseExce
     if caller is not None and caller.cancelling():
         raise asyncio.CancelledError
     return failure
+
+
+def is_called_by(task: asyncio.Task[Any] | None) -> bool:
+    """Return True in a function that ``task`` runs with :func:`call_in_task`, but not in the tasks that it creates."""
+    return _call_tasks.get() == (asyncio.current_task(), task)
 
 
 async def finish_or_cancel(tasks: Collection[asyncio.Task[None]], grace_seconds: float, logger: Logger) -> None:

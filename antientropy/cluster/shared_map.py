@@ -29,7 +29,7 @@ from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
-from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, is_called_by, run_to_completion
 
 logger = get_logger(__name__)
 
@@ -324,7 +324,7 @@ class AsyncSharedMap(_MapBase):
         A callback that is still running after the member's ``shutdown_grace_seconds`` is cancelled.
         """
         await self._stop()
-        tasks = [task for task in self._callback_tasks if task is not asyncio.current_task()]
+        tasks = [task for task in self._callback_tasks if not is_called_by(task)]
         await finish_or_cancel(tasks, self._gossiper.config.shutdown_grace_seconds, logger)
 
     async def set(self, key: str, value: Any) -> None:

@@ -118,9 +118,9 @@ class MessageHandlers:
                 raise PeerProtocolError("came_back", "this node contacted itself through a seed that resolves to it")
             raise PeerProtocolError("own_endpoint", f"two nodes advertise {sender.endpoint}; give each its own address")
         # This node would join a seed anyway. Two sides whose seeds all have new host ids would otherwise never merge.
-        if isinstance(request, GossipDigestSyn) and sender.endpoint in self._schedule.seeds:
-            return
-        if isinstance(request, AddressedRequest) and request.receiver not in ("", local.host_id):
+        is_syn_from_seed = isinstance(request, GossipDigestSyn) and sender.endpoint in self._schedule.seeds
+        is_for_other_node = isinstance(request, AddressedRequest) and request.receiver not in ("", local.host_id)
+        if is_for_other_node and not is_syn_from_seed:
             raise PeerProtocolError(
                 "wrong_receiver", "the message is for another node that previously had this address"
             )

@@ -33,7 +33,7 @@ from gossiper.member.subscriptions import Subscription
 from gossiper.member.watchdog import ApplicationWatchdog
 from peerkit.log_queue import deferred_logging
 from peerkit.logs import get_logger
-from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, is_called_by
 
 logger = get_logger(__name__)
 
@@ -263,8 +263,8 @@ class TaskJobs(_Jobs):
     def __init__(self, runner: ProtocolRunner, loop: ProtocolLoop, subscribe: Callable[[], Subscription]) -> None:
         super().__init__(runner, loop, subscribe)
         self._tasks: dict[asyncio.Task[None], _Job] = {}
-        self._function_tasks: dict[_Job, asyncio.Task[Any] | None] = {}
-        """The task in which each job's function was last called."""
+        self._calling_tasks: dict[_Job, asyncio.Task[Any] | None] = {}
+        """The task that last called each job's function."""
         self._stopping_job: _Job | None = None
         """The job that called ``stop``, which must neither be waited for nor be cancelled."""
         self._application_loop: asyncio.AbstractEventLoop
@@ -284,11 +284,8 @@ class TaskJobs(_Jobs):
         self._application_loop.call_soon_threadsafe(create_task)
 
     async def _call(self, job: _Job, argument: object) -> bool:
-        def call(argument: object) -> object:
-            self._function_tasks[job] = asyncio.current_task()
-            return job.function(argument)
-
-        if (error := await call_in_task(call, argument)) is not None:
+        self._calling_tasks[job] = asyncio.current_task()
+        if (error := await call_in_task(job.function, argument)) is not None:
             job.log_failure(error)
         return error is None
 
@@ -301,7 +298,7 @@ class TaskJobs(_Jobs):
         try:
             async for execution in queue:
                 if job is self._stopping_job:
-                    break
+                    break  # Its own stop() ends the tenure, and must not raise a cancellation.
                 await _cancel(work)  # The engine has ended that call, or it has finished.
                 if not execution.is_finished and execution.argument.is_active:
                     work = {asyncio.create_task(self._execute(job, execution))}
@@ -325,8 +322,8 @@ class TaskJobs(_Jobs):
 
     def exempt_caller(self) -> None:
         """Record the job that is calling ``stop``, if any. A task that a job has only created does not count."""
-        for job, task in self._function_tasks.items():
-            if task is asyncio.current_task():
+        for job, task in self._calling_tasks.items():
+            if is_called_by(task):
                 self._stopping_job = self._stopping_job or job
 
     async def end_leader_jobs(self) -> None:

@@ -116,7 +116,7 @@ class ItemQueue(Generic[T]):
         return self._closed and not self._items
 
     def _prepare_wait(self, loop: asyncio.AbstractEventLoop | None = None) -> Wakeup | None:
-        """Return a signal to wait on, or None if an item is available or the queue is closed."""
+        """Return a signal to wait on, or None if an item is available or the queue is exhausted."""
         wakeup = self._wakeup = Wakeup(loop)
         return None if self._items or self._is_exhausted() else wakeup
 

@@ -126,7 +126,8 @@ class ExchangeSchedule:
         if state.endpoint in seeds or any(map(state.is_live_member, seeds)):
             return False
         # A name or a load balancer that stands for live members would otherwise be called in every round for ever.
-        # Seeds are taken for the members' own addresses once any of them has been a member's endpoint.
+        # Seeds are taken for the members' own addresses once any of them has been a member's endpoint. A balancer
+        # that is listed beside such seeds gets two calls per round from the whole cluster.
         return any(seed in state.table for seed in self.seeds)
 
     def _choose_seed(self, partners: list[str], live_count: int, unreachable_count: int) -> list[str]:

@@ -507,6 +507,19 @@ async def test_callback_that_cancels_its_own_task_receives_the_next_change(maps:
     assert sorted(keys) == ["first", "second"]
 
 
+@in_cluster
+async def test_callback_can_stop_its_map(maps: Maps) -> None:
+    flags, has_stopped = await maps.open(0), asyncio.Event()
+
+    async def stop(_change: MapChange) -> None:
+        await flags.stop()
+        has_stopped.set()
+
+    await flags.set("key", 1)
+    flags.on_change(stop)
+    await asyncio.wait_for(has_stopped.wait(), 60)
+
+
 def test_blocking_map_is_a_mutable_mapping() -> None:
     with BlockingCluster() as cluster, ExitStack() as exit_stack:
         members = cluster.start_node(), cluster.start_node()
