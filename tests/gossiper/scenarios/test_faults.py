@@ -54,6 +54,7 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
         pytest.param(49, 30, 15, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.timeout(400)
 def test_halves_that_are_joined_by_one_member_convict_nobody(size: int, bridge_index: int, seconds: int) -> None:
     """The bridge is the seed, the newest member or any other. Its index also chooses the halves."""
 
