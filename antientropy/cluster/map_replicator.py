@@ -66,6 +66,8 @@ _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The number of gossip intervals in which a cluster finds a seed that has been replaced. Each interval brings two calls
 #: on average, so about one in 20,000 takes longer.
 _DISCOVERY_INTERVALS: Final = 5
+#: The number of silent peers that a message names. A host that is off has a whole range of them.
+_NAMED_PEERS_MAX: Final = 3
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
 
@@ -405,6 +407,8 @@ class MapReplicator:
     def _list_obstacles(self, doubts: Mapping[str, str]) -> list[str]:
         """Return the reasons why this member must not be the first to serve the map."""
         problems = [f"{peer} may have entries ({doubt})" for peer, doubt in doubts.items()]
+        if len(problems) > _NAMED_PEERS_MAX:
+            problems[_NAMED_PEERS_MAX:] = [f"so may {len(problems) - _NAMED_PEERS_MAX} more"]
         is_new = self._gossiper.info().uptime_seconds < _DISCOVERY_INTERVALS * self._gossiper.config.interval_seconds
         if is_new and not (self._is_complete and self._is_on_one_machine()):
             problems.append("this member has just started, and its cluster may not have found it yet")

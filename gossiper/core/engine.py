@@ -466,6 +466,7 @@ class GossipEngine:
         # A leader may have been replaced meanwhile, and must not start a run that its successor has made.
         if late_seconds > min(REPLACEABLE_PAUSE_SECONDS, self.detection.base_timeout_seconds / 2):
             self.leadership.contact.record_pause()
+            self.schedule.record_pause()
         # Even a much shorter delay would pass for the silence of the peers.
         if now > self._round_due and not self.stopped and self.health.record_delay(self._round_due, now):
             self._round_due = math.inf  # Record each pause only once.

@@ -395,9 +395,12 @@ class Search:
         if has_seed_sources:
             return seconds
         # Every worker listens on a port of the range before it scans, so one of any two has found the other.
-        if self.targets.is_scanning and not (self.targets.skipped or self.targets.former_peers):
+        has_scanned_all = self.targets.is_scanning and not (self.targets.skipped or self.targets.former_peers)
+        # Members on other hosts that are not seeds must find this node first, or it would repeat their runs.
+        is_private = self._state.endpoint.startswith("127.0.0.1:")
+        if is_private and (has_scanned_all or not peers):
             return 0.0
-        return to_wait_seconds(LOCAL_ALONE_INTERVALS, self._interval_seconds) if peers else 0.0
+        return to_wait_seconds(LOCAL_ALONE_INTERVALS, self._interval_seconds)
 
     def _list_warnings(self) -> list[Effect]:
         warnings: list[Effect] = []

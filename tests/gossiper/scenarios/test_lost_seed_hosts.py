@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
+from members import Members, cluster_of
 
+from gossiper import Run
 from gossiper.testing import MemoryCluster, run
 
 HOSTS = ("127.0.0.2", "127.0.0.3")
@@ -32,3 +35,38 @@ def test_hosts_that_reload_during_a_partition_merge_after_it(seed: int, ports: l
             assert [len(worker.members(alive=True)) for worker in workers] == [2, 2]
 
     run(scenario())
+
+
+@pytest.mark.parametrize("seeds", ["127.0.0.2:7000", "127.0.0.2:7000-7019"])
+@cluster_of(0)
+async def test_only_seed_that_restarts_repeats_no_run(cluster: Members, seeds: str) -> None:
+    settings: dict[str, Any] = {"seeds": (seeds,), "data_dir": None, "host_id": None}
+    runs: list[Run] = []
+
+    async def work(attempt: Run) -> None:
+        runs.append(attempt)
+
+    seed = await cluster.start_node("127.0.0.2:7000", **settings)
+    leader = await cluster.start_node("127.0.0.9:7000", **settings)
+    leader.run_periodically("job", work, interval_seconds=365 * 86_400)
+    for _ in range(5):
+        await asyncio.sleep(10.2)
+        await cluster.stop(seed)
+        await asyncio.sleep(10)
+        seed = await cluster.start_node(seed.endpoint, **settings)
+        seed.run_periodically("job", work, interval_seconds=365 * 86_400)
+    assert len(runs) == 1
+
+
+@cluster_of(0)
+async def test_paused_worker_finds_those_that_started_on_its_host_meanwhile(cluster: Members) -> None:
+    seeds = ("127.0.0.2:7000-7019",)
+    paused = await cluster.start_node("127.0.0.2:7001", seeds=seeds)
+    cluster.pause(paused)
+    first = await cluster.start_node("127.0.0.2:7000", seeds=seeds)
+    second = await cluster.start_node("127.0.0.2:7002", seeds=seeds)
+    await cluster.stop(first)
+    await asyncio.sleep(30)
+    cluster.resume(paused)
+    await asyncio.sleep(15)
+    assert paused.is_alive(second.endpoint)
