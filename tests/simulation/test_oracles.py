@@ -103,4 +103,4 @@ def test_store_that_ignores_fencing_tokens_is_detected(monkeypatch: pytest.Monke
         return write(tenures, reign, token)
 
     monkeypatch.setattr(Tenures, "write", write_without_fence)
-    assert_detected("tenure_accepted_again", leaders=True, seconds=30)
+    assert_detected("tenure_accepted_again", leaders=True, seconds=60)

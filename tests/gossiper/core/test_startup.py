@@ -90,7 +90,7 @@ def test_only_seed_starts_alone_immediately(seeds: tuple[str, ...]) -> None:
     node = StartingNode(Cluster(0), A, seeds=seeds)
     assert node.get_outcome() is not None
     assert node.warnings == []
-    assert node.start().lifecycle.phase is Phase.MEMBER
+    assert node.start().lifecycle.phase is Phase.ALONE
 
 
 def test_seed_starts_alone_after_other_seeds_time_out() -> None:

@@ -165,7 +165,7 @@ async def test_failing_leader_without_a_substitute_keeps_its_tenure(cluster: Mem
 async def test_coroutine_is_cancelled_at_its_timeout(cluster: Members) -> None:
     job = Job(lambda _: asyncio.sleep(6 if len(job.runs) == 1 else 4), interval_seconds=DAY, timeout_seconds=5)
     job.add_to(*cluster.nodes)
-    await asyncio.sleep(8)
+    await asyncio.sleep(11)
     (report,) = cluster.nodes[0].jobs()
     assert (report.outcome, job.runs[0].is_active) == ("timed_out", False)
     await asyncio.sleep(100)

@@ -320,14 +320,21 @@ async def test_silent_suspects_do_not_count_as_members(cluster: Members) -> None
 
 
 @pytest.mark.parametrize(
-    ("seed", "seconds"),
-    [("10.0.0.2:7000", 30.5), ("10.0.0.1:7001", 3.5), ("10.0.0.1:7001-7063", 0.5), ("10.0.0.1:7000", 0.5)],
+    ("endpoint", "seed", "seconds"),
+    [
+        ("10.0.0.1:7000", "10.0.0.2:7000", 30.5),
+        ("10.0.0.1:7000", "10.0.0.1:7001-7063", 3.5),
+        ("10.0.0.1:7000", "10.0.0.1:7000", 3.5),
+        ("127.0.0.1:7000", "127.0.0.1:7001", 3.5),
+        ("127.0.0.1:7000", "127.0.0.1:7001-7063", 0.5),
+        ("127.0.0.1:7000", "127.0.0.1:7000", 0.5),
+    ],
 )
 @cluster_of(0, metadata=WORKERS)
 async def test_member_with_other_seeds_searches_before_it_leads_alone(
-    cluster: Members, seed: str, seconds: float
+    cluster: Members, endpoint: str, seed: str, seconds: float
 ) -> None:
-    member = await cluster.start_node("10.0.0.1:7000", seeds=("10.0.0.1:7000", seed))
+    member = await cluster.start_node(endpoint, seeds=(endpoint, seed))
     await asyncio.sleep(seconds - 0.1)
     assert member.leader(ROLE) is None
     await asyncio.sleep(0.2)

@@ -58,13 +58,14 @@ async def test_only_seed_that_restarts_repeats_no_run(cluster: Members, seeds: s
     assert len(runs) == 1
 
 
+@pytest.mark.parametrize("port", [7002, 7009, 7019])
 @cluster_of(0)
-async def test_paused_worker_finds_those_that_started_on_its_host_meanwhile(cluster: Members) -> None:
+async def test_paused_worker_finds_those_that_started_on_its_host_meanwhile(cluster: Members, port: int) -> None:
     seeds = ("127.0.0.2:7000-7019",)
     paused = await cluster.start_node("127.0.0.2:7001", seeds=seeds)
     cluster.pause(paused)
     first = await cluster.start_node("127.0.0.2:7000", seeds=seeds)
-    second = await cluster.start_node("127.0.0.2:7002", seeds=seeds)
+    second = await cluster.start_node(f"127.0.0.2:{port}", seeds=seeds)
     await cluster.stop(first)
     await asyncio.sleep(30)
     cluster.resume(paused)
