@@ -34,10 +34,7 @@ ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_j
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
-    "table": (
-        "gossiper/core/table.py",
-        "gossiper/core/test_exchange.py gossiper/core/test_state_rules.py gossiper/core/test_liveness_rules.py",
-    ),
+    "table": ("gossiper/core/table.py", "gossiper/core/test_table.py"),
     "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_exchange.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
     "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
