@@ -35,7 +35,7 @@ ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_j
 TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
     "table": ("gossiper/core/table.py", "gossiper/core/test_table.py"),
-    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_exchange.py"),
+    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_digest_rules.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
     "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
