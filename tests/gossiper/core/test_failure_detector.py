@@ -126,3 +126,10 @@ def test_phi_is_finite_if_all_heartbeats_arrived_together() -> None:
 
 def test_timeout_for_a_tiny_threshold_is_clamped_to_zero() -> None:
     assert NormalModel(0.0, 1.0).silence_at(1e-30, build_window()) == 0.0
+
+
+def test_default_window_keeps_as_many_intervals_as_cassandra() -> None:
+    window = ArrivalWindow(first_interval_seconds=1.0, interval_seconds_max=2.0)
+    for now in range(1100):
+        window.report(now)
+    assert len(window) == 1000
