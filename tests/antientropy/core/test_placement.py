@@ -8,7 +8,8 @@ from collections import Counter
 import pytest
 import xxhash
 
-from antientropy.core.placement import PARTITIONS, Candidate, assign_owners, partition_of
+from antientropy.core.placement import PARTITION_RANGES, PARTITIONS, Candidate, assign_owners, partition_of
+from antientropy.core.tokens import TokenRange
 
 
 def make_members(rng: random.Random, count: int, rack_count: int) -> list[Candidate]:
@@ -71,3 +72,13 @@ def test_replacement_owns_exactly_what_its_predecessor_owned() -> None:
     before = assign_owners(frozenset([old, *others]), 3)
     after = assign_owners(frozenset([old._replace(host_id="new"), *others]), 3)
     assert after == tuple(tuple("new" if host_id == old.host_id else host_id for host_id in row) for row in before)
+
+
+def test_partition_range_covers_the_tokens_with_its_top_byte() -> None:
+    assert list(PARTITION_RANGES) == [TokenRange(top << 56, ((top + 1) << 56) - 1) for top in range(256)]
+
+
+def test_racks_are_used_equally_often_if_there_are_more_owners_than_racks() -> None:
+    members = make_members(random.Random(1), 8, 2)
+    first_rack = {member.host_id for member in members if member.rack == members[0].rack}
+    assert {len(first_rack.intersection(owners)) for owners in assign_owners(frozenset(members), 4)} == {2}
