@@ -11,9 +11,10 @@ import pytest
 from antientropy import MemoryRowStore, RepairConfig, Row, TokenRange
 from antientropy.core import tombstones
 from antientropy.core.tombstones import encode_versions, uniform_versions
-from antientropy.errors import StaleReplicaError, StoreCorruptError
+from antientropy.errors import PeerMessageError, StaleReplicaError, StoreCorruptError
 from antientropy.replica.watermarks import (
     WatermarkStore,
+    check_not_in_future,
     compute_repair_version,
 )
 
@@ -314,3 +315,27 @@ def test_enrollment_discards_what_is_known_about_an_earlier_tenure(watermarks: W
     admit(watermarks, make_peer(90, 90))
     assert not watermarks.read().is_confirmed.any()
     assert not watermarks.take_stale_buckets()
+
+
+def test_session_rejects_a_stale_local_replica(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.join(1, [FULL], 100)
+    confirm(watermarks, 1)
+    with pytest.raises(StaleReplicaError, match="node1"):
+        watermarks.admit_session(
+            {"node2": make_peer(300, 200)}, bucket_range(0, 1), local="node1", force=False, preview=False
+        )
+    assert (watermarks.take_stale_buckets(), read_bucket(store)) == ({0, 1}, (100, 100, 0))
+
+
+def test_future_fence_of_a_single_bucket_is_lowered(store: MemoryRowStore, watermarks: WatermarkStore) -> None:
+    watermarks.join(1, [bucket_range(0, 0)], 900)
+    assert watermarks.lower_future_fences(200, 100)
+    assert read_bucket(store) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("version_at", "version_max"), [(int, 100), (None, 0)])
+def test_watermark_of_a_peer_must_not_be_ahead_of_the_clock(version_at: Any, version_max: int) -> None:
+    config = RepairConfig(version_at=version_at)
+    check_not_in_future(version_max, config, 100.0)
+    with pytest.raises(PeerMessageError):
+        check_not_in_future(version_max + 1, config, 100.0)
