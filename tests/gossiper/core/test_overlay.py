@@ -10,7 +10,7 @@ import pytest
 from scripted_peers import LOCAL, ScriptedNode, list_peers
 from xxhash import xxh3_128_intdigest
 
-from gossiper.core.member import Member
+from gossiper.core.member import LivenessState, Member
 from gossiper.core.overlay import RING_COUNT, Overlay
 from gossiper.core.table import EndpointTable
 from gossiper.core.versions import Now
@@ -76,6 +76,8 @@ def test_neighbors_and_monitors_match_sorted_rings(size: int, count: int) -> Non
         table, overlay = build_overlay([endpoint, *others], count)
         assert list(overlay.neighbors) == walk_rings(endpoint, others, count)
         assert overlay.find_monitors(table.local) == walk_rings(endpoint, others, RING_COUNT, backward=True)
+        successor = overlay.find_successor()
+        assert ([] if successor is None else [successor.endpoint]) == walk_rings(endpoint, others, 1)
 
 
 @pytest.mark.parametrize("survivor_count", [1000, 500])
@@ -114,3 +116,13 @@ def test_silent_member_stays_a_neighbor_if_nobody_can_replace_it() -> None:
     node = ScriptedNode(3)
     node.state.overlay.set_silent(node.get_member(node.peers[0]), is_silent=True)
     assert sorted(node.state.overlay.neighbors) == node.peers
+
+
+def test_suspect_gives_way_so_that_a_member_keeps_four_monitors() -> None:
+    peers = list_peers(12)
+    table, overlay = build_overlay([LOCAL, *peers])
+    watcher = table.get(overlay.find_monitors(table.local)[0])
+    assert watcher is not None
+    watcher.state = LivenessState.SUSPECT
+    peers.remove(watcher.endpoint)
+    assert overlay.find_monitors(table.local) == walk_rings(LOCAL, peers, 4, backward=True)
