@@ -40,7 +40,7 @@ TARGETS: Final = {
     "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
-    "watches": ("gossiper/core/detection/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
+    "watches": ("gossiper/core/detection/watches.py", "gossiper/core/test_watches.py"),
     "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),

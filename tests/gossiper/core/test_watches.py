@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from scripted_peers import GENERATION, STRANGER, ScriptedNode, build_sender
+from scripted_peers import GENERATION, LOCAL, STRANGER, ScriptedNode, build_sender
 
-from gossiper.core.detection.watches import WATCH_HEARTBEATS
-from gossiper.core.effects import HeartbeatReceived, OpenWatch, SendHeartbeat, ShutdownRequested, WatchEnded
+from gossiper.core.detection.watches import WATCH_HEARTBEATS, Watch
+from gossiper.core.effects import CloseWatch, HeartbeatReceived, OpenWatch, SendHeartbeat, ShutdownRequested, WatchEnded
 from gossiper.core.messages import EchoRequest, Heartbeat, Liveness, WatchRequest
 
 
@@ -81,3 +81,29 @@ def test_shutdown_cancels_the_stream() -> None:
     node.handle(WatchEnded(target, "unavailable"))
     node.run(10)
     assert (node.watched, node.list_sends(EchoRequest)) == (set(), [])
+
+
+def create_watch() -> Watch:
+    """Return an unopened watch of a member whose interval is 2 s."""
+    node = ScriptedNode(1)
+    node.apply(STRANGER, interval_ms=2000)
+    (silence,) = node.engine.detection.measure_silences(0.0).values()
+    return Watch(node.get_member(STRANGER), silence.detector, 0.0)
+
+
+def test_one_stream_is_open_at_a_time_and_half_an_interval_separates_two() -> None:
+    watch, sender = create_watch(), build_sender(LOCAL)
+    request = WatchRequest(sender, GENERATION, WATCH_HEARTBEATS)
+    opening = [OpenWatch(STRANGER, request, 2 * WATCH_HEARTBEATS + watch.detector.timeout_seconds)]
+    assert watch.open(sender, 10) == opening
+    assert (watch.close(), watch.close()) == ([CloseWatch(STRANGER)], [])
+    assert [watch.open(sender, now) for now in (10.9, 11, 20)] == [[], opening, []]
+
+
+def test_renewal_lasts_from_a_complete_stream_to_the_next_heartbeat() -> None:
+    watch, history = create_watch(), []
+    for is_complete in (False, True, True, False):
+        watch.record_end(is_complete=is_complete)
+        history.append(watch.is_renewing)
+    watch.record_arrival(1.0)
+    assert [*history, watch.is_renewing] == [False, True, True, True, False]
