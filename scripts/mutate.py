@@ -41,7 +41,7 @@ TARGETS: Final = {
     "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
     "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
     "watches": ("gossiper/core/detection/watches.py", "gossiper/core/test_watches.py"),
-    "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
+    "local_health": ("gossiper/core/liveness/local_health.py", "gossiper/core/test_local_health.py"),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),
     "leadership": ("gossiper/core/election/leadership.py", ROLE_TESTS),
