@@ -47,7 +47,7 @@ TARGETS: Final = {
     "leadership": ("gossiper/core/election/leadership.py", ROLE_TESTS),
     "scheduler": ("gossiper/core/scheduler.py", "gossiper/core/test_job_rules.py"),
     "job_records": ("gossiper/core/jobs/records.py", "gossiper/core/test_job_rules.py"),
-    "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
+    "credentials": ("peerkit/tls/credentials.py", "peerkit/test_secret_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
     "tombstones": (
         "antientropy/core/tombstones.py",
