@@ -48,7 +48,7 @@ TARGETS: Final = {
     "scheduler": ("gossiper/core/scheduler.py", "gossiper/core/test_job_rules.py"),
     "job_records": ("gossiper/core/jobs/records.py", "gossiper/core/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_secret_credentials.py"),
-    "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
+    "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py peerkit/test_authorization.py"),
     "tombstones": (
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",

@@ -357,3 +357,14 @@ async def test_caller_that_disconnects_cancels_the_call(server: Server) -> None:
     call.incoming.put_nowait(make_message())
     await settle()
     assert call.task.cancelled()
+
+
+@with_server
+async def test_eight_slow_reads_of_known_connections_continue_and_further_ones_are_aborted(server: Server) -> None:
+    await server.complete("1:1", make_message())
+    calls = [await server.start("1:1") for _ in range(12)]
+    await asyncio.sleep(5)
+    assert {(call.has_read, call.status) for call in calls} == {(True, None)}
+    await server.start("1:1")
+    await asyncio.sleep(5)
+    assert [call.status for call in calls] == [None] * 8 + [StatusCode.RESOURCE_EXHAUSTED] * 4
