@@ -264,3 +264,18 @@ def test_scrub_rebuilds_the_index_only_if_it_has_drifted(
     assert antientropy.repair.maintenance.scrub_bucket(replica, 0).has_drifted is has_drifted
     assert len(rebuilds) == has_drifted
     assert [record.name for record in caplog.records] == [antientropy.repair.maintenance.__name__] * has_drifted
+
+
+def test_no_bucket_of_any_local_range_is_renewed() -> None:
+    node = Node(rows=[])
+    node.ranges = [ReplicatedRange(LOWER, (A, B), A), ReplicatedRange(UPPER, (A, B), A)]
+    run(node.maintenance.purge("rows"))
+    assert set(node.watermarks.read().repaired.tolist()) == {100}
+
+
+def test_repair_of_one_range_ahead_of_the_clock_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    node = Node()
+    node.repaired_version = 1061
+    node.permit_purge(LOWER, 0)
+    node.purge()
+    assert [record.levelno for record in caplog.records] == [logging.ERROR]
