@@ -28,7 +28,7 @@ RESULTS_DIRECTORY: Final = ROOT / "build" / "mutate"
 KILLED_PERCENT_MIN: Final = 90
 OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
 SURVIVOR_OUTCOMES: Final = ("survived", "unreached")
-LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_monitors.py"
+LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_watches.py"
 ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_job_rules.py"
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
@@ -37,8 +37,8 @@ TARGETS: Final = {
     "table": ("gossiper/core/table.py", "gossiper/core/test_table.py"),
     "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_digest_rules.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
-    "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
-    "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
+    "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
+    "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
     "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
     "watches": ("gossiper/core/detection/watches.py", "gossiper/core/test_watches.py"),
     "local_health": ("gossiper/core/liveness/local_health.py", "gossiper/core/test_local_health.py"),

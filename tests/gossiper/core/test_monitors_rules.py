@@ -43,6 +43,7 @@ from gossiper.core.messages import (
     SilentMember,
     Suspicion,
 )
+from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX
 
 #: The timeout with regular heartbeats: the mean interval plus the acceptable pause plus 5.612 minimum deviations.
@@ -251,6 +252,7 @@ def test_relay_acknowledges_a_reply_once() -> None:
     assert node.list_receivers(EchoRequest) == [node.other]
     ((_, peer, ack),) = node.list_sends(IndirectEchoAck)
     assert (peer, ack.endpoint, node.list_sends(Suspicion)) == (node.relays[0], node.other, [])
+    assert (ack.sender, ack.generation, ack.heartbeat) == (node.state.sender, GENERATION, HEARTBEAT + 10)
 
 
 def test_relay_votes_after_a_third_of_the_timeout_however_long_the_claimed_silence() -> None:
@@ -335,7 +337,8 @@ def test_stream_moves_to_the_new_connection() -> None:
     node = Watcher()
     node.forgotten.add(node.target)
     node.silence_target(4)
-    assert [effect.peer for _, effect in node.effects if isinstance(effect, OpenWatch)] == [node.target]
+    (watch,) = (effect for _, effect in node.effects if isinstance(effect, OpenWatch))
+    assert (watch.peer, watch.request.sender) == (node.target, node.state.sender)
 
 
 def test_votes_of_others_do_not_convict_before_the_local_vote() -> None:
@@ -566,3 +569,209 @@ def test_the_peer_view_lists_down_unknown_and_unresponsive_endpoints() -> None:
     assert node.get_liveness() is ALIVE
     expected = {node.other: DOWN, STRANGER: Liveness.UNKNOWN, node.target: SUSPECT}
     assert find_non_live_members(node.state, node.engine.detection) == expected
+
+
+# -- the evidence that events provide ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("flaw", [None, "unknown peer", "no neighbor", "busy", "vote"])
+def test_only_failed_gossip_with_a_neighbor_opens_an_investigation(flaw: str | None) -> None:
+    node = Watcher()
+    peer = {"unknown peer": STRANGER, "no neighbor": node.other}.get(flaw or "", node.target)
+    request = Suspicion(node.state.sender, ()) if flaw == "vote" else Rumour(node.state.sender, ())
+    node.handle(SendFailed(peer, request, "busy" if flaw == "busy" else "deadline"))
+    node.handle(SendFailed(STRANGER, EchoRequest(node.state.sender, GENERATION), "deadline"))
+    assert node.list_receivers(EchoRequest) == ([] if flaw else [peer])
+
+
+@pytest.mark.parametrize(("known", "verdict", "step"), [(2, 2, 2), (4, 2, 0), (3, 3, 0)])
+def test_conviction_must_match_the_generation_and_its_even_verdict(known: int, verdict: int, step: int) -> None:
+    node = Watcher()
+    node.send_verdict(node.other, known)
+    conviction = Conviction(node.other, GENERATION + step, verdict, tuple(node.find_monitors(node.other)))
+    node.receive(Rumour(build_sender(node.relays[0]), (), convictions=(conviction,)))
+    assert node.get_liveness(node.other) is ALIVE
+
+
+def test_others_give_the_watcher_time_to_refute_a_conviction() -> None:
+    node = Watcher()
+    node.send_verdict(node.other, 2)
+    assert 0.4 <= node.run_until(lambda: node.list_sends(EchoRequest)) <= 1.1
+
+
+def test_heartbeat_of_a_slow_member_is_late_only_after_a_longer_time() -> None:
+    node = Watcher()
+    node.health_scores[node.target] = 2
+    node.run(1)
+    node.silent.add(node.target)
+    assert node.run_until(lambda: node.list_sends(EchoRequest)) == round(TIMEOUT_SECONDS, 1)
+
+
+def test_member_that_nobody_reaches_is_marked_down_after_36_intervals() -> None:
+    node = Watcher()
+    node.silent.add(STRANGER)
+    node.apply(STRANGER)
+    assert node.run_until(lambda: node.get_liveness(STRANGER) is DOWN, 40) == 37
+
+
+@pytest.mark.parametrize(("is_monitor", "score", "expected"), [(True, 0, ALIVE), (False, 0, DOWN), (True, 8, DOWN)])
+def test_healthy_monitor_probes_a_convicted_member_after_a_new_heartbeat(
+    is_monitor: bool, score: int, expected: Liveness
+) -> None:
+    node = Watcher()
+    member = node.get_member(node.target if is_monitor else node.other)
+    node.convict(member.endpoint)
+    node.engine.health.score = score
+    node.state.apply_heartbeat(member, member.heartbeat + 1, node.relays[0])
+    node.run(1)
+    assert member.liveness is expected
+
+
+def test_silence_is_reported_for_the_watched_member_and_for_those_under_investigation() -> None:
+    node = Watcher()
+
+    def measure() -> dict[str, tuple[float, bool]]:
+        silences = node.engine.detection.measure_silences(node.seconds)
+        assert all(round(silence.detector.timeout_seconds, 1) == 4.3 for silence in silences.values())
+        return {member.endpoint: (round(value.seconds, 1), value.has_arrivals) for member, value in silences.items()}
+
+    node.silent.update([node.other, node.target])
+    node.ask(node.other, silence_ms=200)
+    node.run(0.5)
+    assert measure() == {node.target: (0.5, True), node.other: (0.7, False)}
+    node.convict(node.other)
+    node.run(2.5)
+    assert measure()[node.target] == (3.0, True)
+    node.convict(node.target)
+    assert node.target not in measure()
+
+
+# -- the timing and the content of requests and votes ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("claimed_ms", "seconds", "reported_ms"), [(2000, 2.3, 4281), (60_000, 1.4, 42_806)])
+def test_relay_votes_once_per_request_with_the_bounded_total_silence(
+    claimed_ms: int, seconds: float, reported_ms: int
+) -> None:
+    node = Watcher()
+    node.silent.add(node.other)
+    node.ask(node.other, silence_ms=claimed_ms)
+    assert node.run_until(lambda: node.list_sends(Suspicion)) == seconds
+    node.run(2)
+    ((_, _, vote),) = node.list_sends(Suspicion)
+    (suspect,) = vote.suspects
+    assert (vote.sender, suspect.endpoint, suspect.generation) == (node.state.sender, node.other, GENERATION)
+    assert suspect.silence_ms == pytest.approx(reported_ms, abs=2)
+
+
+def test_one_refusal_confirms_a_conviction_from_elsewhere() -> None:
+    node = Watcher()
+    node.refusing.add(node.target)
+    node.send_verdict(node.target, 2)
+    node.run(0.01)
+    assert node.get_liveness() is DOWN
+
+
+def test_refusing_member_gives_way_immediately_and_needs_no_new_connection() -> None:
+    node = Watcher()
+    node.refusing.add(node.target)
+    node.handle(WatchEnded(node.target, "unavailable"))
+    node.run(0.01)
+    assert node.target not in node.state.overlay.neighbors
+    node.run(2)
+    assert Disconnect(node.target) not in [effect for _, effect in node.effects]
+
+
+def test_slow_member_gives_way_later() -> None:
+    node = Watcher()
+    node.health_scores[node.target] = 2
+    node.run(1)
+    node.silent.add(node.target)
+    node.handle(WatchEnded(node.target, "unavailable"))
+    assert node.run_until(lambda: node.state.overlay.silent) == round(2 * TIMEOUT_SECONDS / 6, 1)
+
+
+@pytest.mark.parametrize(
+    ("silence_seconds", "reason", "delay_seconds"),
+    [(2.5, "deadline", 0.5), (5, "deadline", 2), (5, CONNECTION_REFUSED, 2)],
+)
+def test_slow_node_repeats_a_probe_later_and_that_of_a_suspect_later_still(
+    silence_seconds: float, reason: str, delay_seconds: float
+) -> None:
+    node = Watcher()
+    node.silence_target(silence_seconds)
+    node.engine.health.score = 2
+    node.handle(SendFailed(node.target, EchoRequest(node.state.sender, GENERATION), reason))
+    investigation = node.state.peers.investigations[node.get_member(node.target)]
+    assert investigation.probe_at - node.seconds == pytest.approx(delay_seconds)
+
+
+@pytest.mark.parametrize("is_another_silent", [False, True])
+def test_first_request_includes_the_neighbors_if_another_member_is_silent(is_another_silent: bool) -> None:
+    node = Watcher(SCOUTS_MAX + 1)
+    node.silence_target(1)
+    if is_another_silent:
+        node.silent.add(node.other)
+        node.ask(node.other)
+    node.run(1.5)
+    helpers = set(node.state.overlay.neighbors) - {node.target} if is_another_silent else set()
+    assert set(node.list_receivers(IndirectEchoRequest)) == {*node.relays, *helpers}
+
+
+def test_relay_collects_the_votes_itself_if_the_coordinator_does_not_convict() -> None:
+    node = Watcher()
+    node.silent.add(node.other)
+    start = node.seconds
+    for _ in range(9):
+        node.ask(node.other)
+        node.run(1)
+    assert node.list_sends(IndirectEchoRequest)[0][0] - start == pytest.approx(2 * TIMEOUT_SECONDS, abs=0.01)
+
+
+def test_coordinator_does_not_wait_for_a_watcher_that_it_cannot_reach() -> None:
+    node = Watcher()
+    node.target = node.state.overlay.neighbors[1]
+    watcher, *others = node.find_monitors(node.target)
+    node.silent.add(node.target)
+    node.handle(SendFailed(node.target, Rumour(node.state.sender, ()), "deadline"))
+    node.run(5)
+    node.vote(*(peer for peer in others if peer != LOCAL))
+    node.handle(SendFailed(watcher, node.list_sends(IndirectEchoRequest)[0][2], "deadline"))
+    assert node.get_liveness() is DOWN
+
+
+def test_both_monitors_must_vote_in_a_cluster_of_three() -> None:
+    node = ScriptedNode(2)
+    node.run(10)
+    (target,), (relay,) = node.watched, set(node.peers) - node.watched
+    node.silent.add(target)
+    node.run(6)
+    assert node.engine.detection.get_ballot(node.get_member(target)) == ((LOCAL, relay), 2, (LOCAL,))
+    node.receive(Suspicion(build_sender(relay), (SilentMember(target, GENERATION),)))
+    assert node.get_liveness(target) is DOWN
+
+
+def test_watcher_acknowledges_a_reply_over_a_new_connection() -> None:
+    node = Watcher()
+    node.forgotten.add(node.target)
+    node.silent.add(node.target)
+    node.ask(node.target)
+    node.run(1)
+    assert node.list_receivers(IndirectEchoAck) == [node.relays[0]]
+
+
+def test_shutdown_withdraws_a_suspicion() -> None:
+    node = Watcher()
+    node.silence_target(5)
+    node.handle(ShutdownRequested())
+    assert node.get_liveness() is ALIVE
+
+
+def test_overloaded_node_neither_probes_its_neighbors_nor_searches_for_a_bridge() -> None:
+    node = Watcher(40)
+    node.engine.health.score = HEALTH_SCORE_MAX
+    node.silent.update([node.target, node.other])
+    node.ask(node.target, node.other)
+    node.run(3)
+    assert len(node.state.overlay.silent) == 2
+    assert (set(node.list_receivers(EchoRequest)), node.list_sends(IndirectEchoRequest)) == (node.silent, [])
