@@ -28,30 +28,27 @@ RESULTS_DIRECTORY: Final = ROOT / "build" / "mutate"
 KILLED_PERCENT_MIN: Final = 90
 OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
 SURVIVOR_OUTCOMES: Final = ("survived", "unreached")
-LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_monitors.py"
+LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_watches.py"
 ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_job_rules.py"
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
     "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
-    "table": (
-        "gossiper/core/table.py",
-        "gossiper/core/test_exchange.py gossiper/core/test_state_rules.py gossiper/core/test_liveness_rules.py",
-    ),
-    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_exchange.py"),
+    "table": ("gossiper/core/table.py", "gossiper/core/test_table.py"),
+    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_digest_rules.py"),
     "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
-    "monitors": ("gossiper/core/detection/monitors.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
-    "investigator": ("gossiper/core/detection/investigator.py", f"gossiper/core/test_slow_members.py {LIVENESS_TESTS}"),
+    "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
+    "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
     "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
-    "watches": ("gossiper/core/detection/watches.py", f"gossiper/core/test_watches.py {LIVENESS_TESTS}"),
-    "local_health": ("gossiper/core/liveness/local_health.py", LIVENESS_TESTS),
+    "watches": ("gossiper/core/detection/watches.py", "gossiper/core/test_watches.py"),
+    "local_health": ("gossiper/core/liveness/local_health.py", "gossiper/core/test_local_health.py"),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),
     "leadership": ("gossiper/core/election/leadership.py", ROLE_TESTS),
     "scheduler": ("gossiper/core/scheduler.py", "gossiper/core/test_job_rules.py"),
     "job_records": ("gossiper/core/jobs/records.py", "gossiper/core/test_job_rules.py"),
-    "credentials": ("peerkit/tls/credentials.py", "peerkit/test_credentials.py"),
-    "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py"),
+    "credentials": ("peerkit/tls/credentials.py", "peerkit/test_secret_credentials.py"),
+    "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py peerkit/test_authorization.py"),
     "tombstones": (
         "antientropy/core/tombstones.py",
         "antientropy/core/test_tombstones.py antientropy/replica/test_watermarks.py",
