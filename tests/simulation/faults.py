@@ -311,7 +311,7 @@ async def leave(world: World, machine: Machine, rng: Random, _seconds: float) ->
     if gossiper is None or process is None or world.is_seed(machine) or not world.can_retire_machine():
         return
     world.retired.add(machine)
-    leave_task = process.spawn(gossiper.leave())
+    leave_task = asyncio.create_task(process.run(gossiper.leave()))
     await asyncio.sleep(0.1)
     _publish(world, machine, rng)
     try:

@@ -146,6 +146,10 @@ def test_merge_is_commutative_and_idempotent(history: tuple[Owner, list[Endpoint
         after = get_owner_state(second)
         assert after is not None
         assert before is None or before[:2] <= after[:2], "generation and heartbeat must not decrease"
+    # A delta that arrives before the one that it builds on is ignored, so it counts only when it is sent again.
+    for observer, order in ((first, messages), (second, shuffled)):
+        for message in order * len(owner.list_versions()):
+            observer.apply([message], OWNER)
     assert get_owner_state(first) == get_owner_state(second)
 
 
