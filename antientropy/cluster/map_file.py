@@ -70,7 +70,7 @@ class MapFile:
     def _connect(self, lock_timeout_seconds: float) -> sqlite3.Connection:
         uri = f"{self._path.as_uri()}?mode=rw"
         return sqlite3.connect(
-            uri, lock_timeout_seconds, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
+            uri, timeout=lock_timeout_seconds, isolation_level="IMMEDIATE", check_same_thread=False, uri=True
         )
 
     def _check_cluster(self, connection: sqlite3.Connection) -> None:
