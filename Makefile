@@ -33,7 +33,7 @@ test-slow:  ## Run the other tests: database servers, browser, guides, wheel. Ma
 soak: setup-dev  ## Search for rare bugs in SEEDS=20000 simulated clusters (hours)
 	@$(PYTHON_IN_VENV) -m scripts.soak $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
-mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (15 min)
+mutate: setup-dev  ## Run mutation tests on the safety rules: ARGS="state monitors" for some, ARGS=--help (10 min)
 	@$(PYTHON_IN_VENV) -m scripts.mutate $(ARGS)
 
 bench: setup-dev  ## Run the benchmarks (1 hour): ARGS="exchange repair" selects some, ARGS=--write updates the docs
