@@ -28,12 +28,14 @@ NODES: Final = 6
 
 async def count_repair(cluster: Cluster, name: str) -> Json:
     """Run a repair on the first node, and return the rows that all nodes read and the calls to the busiest peer."""
-    coordinator, calls = cluster.nodes[0], cluster.transports[0].calls
-    calls.clear()
+    coordinator, transport = cluster.nodes[0], cluster.transports[0]
+    transport.calls.clear()
     for store in cluster.stores:
         store.rows_read = 0
     last = [update async for update in coordinator.repair_service.repair(coordinator.keyspace)][-1]
     assert last.state is RepairState.COMPLETED, last.message
+    # Nodes exchange rosters after each periodic checkpoint, whether or not a repair is running.
+    calls = Counter((peer, method) for peer, method in transport.calls.elements() if method != "ExchangeRoster")
     calls_by_peer = Counter(peer for peer, _ in calls.elements())
     ((busiest, call_count),) = calls_by_peer.most_common(1)
     return {
