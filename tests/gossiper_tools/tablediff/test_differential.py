@@ -253,6 +253,8 @@ class Trial:
             else:
                 names = oracle.list_unstorable_columns(self.servers, table, source[key])
                 words = [self.example.get_name(name, TARGET) for name in names]
+                # If PostgreSQL cannot parse a value, it quotes the value instead of naming the column.
+                words += [f'"{source[key].stored[name]}"' for name in names]
             assert any(word in reason for word in words), f"the reason contains none of {words}: {reason}"
 
 
