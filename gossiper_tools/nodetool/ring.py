@@ -99,8 +99,7 @@ def list_ring_warnings(view: DescribeRingResponse) -> list[str]:
             f"the replication factor is {view.replication_factor}, but each partition has only "
             f"{format_count(len(staying), 'owner')}"
         )
-    # The blocker would repeat the warning about lost partitions.
-    if view.handoff.blocker and not (lost and "recreate" in view.handoff.blocker):
+    if view.handoff.blocker:
         warnings.append(f"the handoff of the queried node is blocked: {to_single_line(view.handoff.blocker)}")
     return warnings
 
