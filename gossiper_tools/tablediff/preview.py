@@ -21,7 +21,7 @@ from gossiper_tools.tablediff.iblt import U64
 from gossiper_tools.tablediff.jobs import TableJob, sort_parents_first
 from gossiper_tools.tablediff.prerequisites import UNREPLACED, WRONG_PARENT, Prerequisites
 from gossiper_tools.tablediff.schema import Field
-from gossiper_tools.tablediff.values import Row, convert_row, escape_controls, format_key, normalize_row
+from gossiper_tools.tablediff.values import Row, convert_row, format_key, normalize_row
 from gossiper_tools.tablediff.writing import (
     Batch,
     Rejections,
@@ -31,6 +31,7 @@ from gossiper_tools.tablediff.writing import (
     reject_orphan,
     reject_referenced,
 )
+from peerkit.logs import escape_unprintable
 
 #: The start of every script that is not empty.
 SCRIPT_HEADER: Final = re.compile(rb"-- for .*; run it with: ")
@@ -84,7 +85,7 @@ def preview(jobs: Sequence[TableJob], script: TextIO | None, *, is_display_only:
 
 
 def _render_comment(text: str) -> str:
-    return f"-- {escape_controls(text)}\n"  # A line break in a name or a value would end the comment.
+    return f"-- {escape_unprintable(text)}\n"  # A line break in a name or a value would end the comment.
 
 
 def _render_changes(job: TableJob, keys: U64) -> Iterator[str]:

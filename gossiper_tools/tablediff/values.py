@@ -218,11 +218,6 @@ def format_key(key: Mapping[str, str | None]) -> str:
     return ", ".join(f"{name} {value}" for name, value in key.items())
 
 
-def escape_controls(text: str) -> str:
-    """Replace line breaks and other unprintable characters, which a name or a value could use to forge output."""
-    return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
-
-
 # --- Writing values to columns that do not enforce their kind ---
 
 

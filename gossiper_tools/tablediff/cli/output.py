@@ -17,8 +17,8 @@ from gossiper_tools.tablediff.api import Comparison, RowDifference
 from gossiper_tools.tablediff.checks import Progress
 from gossiper_tools.tablediff.cli.process import redact_arguments
 from gossiper_tools.tablediff.errors import Outcome
-from gossiper_tools.tablediff.values import escape_controls
 from peerkit.cli import EXIT_FAILURE, format_json_line
+from peerkit.logs import escape_unprintable
 
 #: The exit status when rows differ.
 EXIT_DIFFERENT: Final = 3
@@ -58,7 +58,7 @@ def report_table_error(table: str, error: str, output: str) -> None:
     table, error = redact_arguments(table), redact_arguments(error)  # A misplaced URL is taken for a table name.
     if output == "json":
         click.echo(format_json_line({"table": table, "equal": False, "outcome": Outcome.SKIPPED, "error": error}))
-    click.echo(escape_controls(f"tablediff: {table}: {error}"), err=True)
+    click.echo(escape_unprintable(f"tablediff: {table}: {error}"), err=True)
 
 
 def format_summary(result: Comparison) -> str:
@@ -83,9 +83,9 @@ def _format_row_count(count: int) -> str:
 
 def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
     """Print the summary line, followed by a table that shows the differing values side by side."""
-    click.echo(escape_controls(format_summary(result)))
+    click.echo(escape_unprintable(format_summary(result)))
     for note in result.notes:
-        click.echo(escape_controls(f"  note: {note}"))
+        click.echo(escape_unprintable(f"  note: {note}"))
     result = replace(result, rows=tuple(rows))
     if result.rows:
         click.echo()
@@ -98,7 +98,7 @@ def write_text(result: Comparison, rows: Iterable[RowDifference]) -> None:
 def _format_table(result: Comparison) -> Iterator[str]:
     """Yield the lines of the table of differences, fitted to the terminal width and with the values in color."""
     lines = [
-        (escape_controls(", ".join(result.key)) or "row", "column", "A", "B"),
+        (escape_unprintable(", ".join(result.key)) or "row", "column", "A", "B"),
         *(line for row in result.rows for line in _format_row(row)),
     ]
     key_width, name_width = (min(_NAME_LENGTH_MAX, max(len(line[column]) for line in lines)) for column in (0, 1))
@@ -153,7 +153,7 @@ def _format_value(value: str | None) -> str:
     """Format a value for display. Control characters are escaped, and text that could be misread is quoted."""
     if value is None:
         return "NULL"
-    text = escape_controls(value)
+    text = escape_unprintable(value)
     # Text that is already in quotes is quoted too, or it would look like the same text without them.
     is_ambiguous = text in {"", "NULL"} or text != text.strip() or text[0] == text[-1] == "'"
     return f"'{text}'" if is_ambiguous else text
@@ -214,7 +214,7 @@ def write_csv(result: Comparison, rows: Iterable[RowDifference]) -> None:
     Control characters are escaped on a terminal, and are exact in a file or a pipe.
     """
     for note in result.notes:
-        click.echo(escape_controls(f"{result.table}: note: {note}"), err=True)
+        click.echo(escape_unprintable(f"{result.table}: note: {note}"), err=True)
     for row in rows:
         values = row.key or tuple((row.first or row.second or {}).values())
         key = values[0] if len(values) == 1 else json.dumps(values, ensure_ascii=False)
@@ -228,7 +228,7 @@ def _write_csv_line(cells: Sequence[str | None]) -> None:
     """Print NULL as nothing and the empty string in quotes, as PostgreSQL does. Python 3.11's ``csv`` cannot."""
     is_terminal, texts = sys.stdout.isatty(), []
     for cell in cells:
-        text = escape_controls(cell or "") if is_terminal else cell or ""
+        text = escape_unprintable(cell or "") if is_terminal else cell or ""
         if cell == "" or any(char in text for char in '",\r\n'):
             text = '"' + text.replace('"', '""') + '"'
         texts.append(text)

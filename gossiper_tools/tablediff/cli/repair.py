@@ -35,8 +35,9 @@ from gossiper_tools.tablediff.restoration import UndoRun
 from gossiper_tools.tablediff.runs import Run, TableRepair, format_counts
 from gossiper_tools.tablediff.sync import DEFAULT_DELETE_PERCENT_MAX, DEFAULT_DELETE_ROWS_MAX, RepairRun
 from gossiper_tools.tablediff.urls import strip_password
-from gossiper_tools.tablediff.values import escape_controls, format_key
+from gossiper_tools.tablediff.values import format_key
 from peerkit.cli import escape_lines, format_json_line, output_option
+from peerkit.logs import escape_unprintable
 
 #: The number of SQL lines that a dry run prints, which is enough for the preamble and about ten rows.
 _SQL_PREVIEW_LINES: Final = 15
@@ -152,7 +153,7 @@ def repair_tables(
                 name, url = ("URL_B", url_b) if options["source"] == "A" else ("URL_A", url_a)
                 # Without its password, a URL also loses the parameters that verify the server.
                 command = shlex.join(["tablediff", "undo", url if url == strip_password(url) else name, str(undo_file)])
-                click.echo(escape_controls(f"to revert this repair: {command}"), err=True)
+                click.echo(escape_unprintable(f"to revert this repair: {command}"), err=True)
 
 
 @click.command("undo", cls=StrictCommand, epilog=_UNDO_EPILOG, short_help="Revert a repair.")
@@ -220,7 +221,7 @@ def _print_script(statements: IO[str], path: Path | None, output: str) -> None:
             shutil.copyfileobj(statements, sql_file)
     elif output == "text":
         for line in islice(statements, _SQL_PREVIEW_LINES):
-            text = escape_controls(line[:_SQL_PREVIEW_WIDTH].rstrip("\n"))
+            text = escape_unprintable(line[:_SQL_PREVIEW_WIDTH].rstrip("\n"))
             click.echo(f"{text}..." if len(line) > _SQL_PREVIEW_WIDTH else text)
         if hidden_count := sum(1 for _ in statements):
             lines = "line" if hidden_count == 1 else "lines"
@@ -258,4 +259,4 @@ def format_summary(result: TableRepair, *, applied: bool, goal: str = "equal") -
         keys_by_reason.setdefault(row.reason, []).append(format_key(row.key))
     lines.extend(f"  {'; '.join(rows)}: {reason}" for reason, rows in keys_by_reason.items())
     lines.extend(f"  note: {note}" for note in result.notes)
-    return "\n".join(map(escape_controls, lines))
+    return "\n".join(map(escape_unprintable, lines))

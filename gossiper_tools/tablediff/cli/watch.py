@@ -32,10 +32,9 @@ from gossiper_tools.tablediff.cli.webhook import Webhook
 from gossiper_tools.tablediff.connections import ConnectionPool
 from gossiper_tools.tablediff.errors import Outcome, TablesError
 from gossiper_tools.tablediff.urls import validate_url
-from gossiper_tools.tablediff.values import escape_controls
 from peerkit.cli import output_option, print_result
 from peerkit.host_names import check_host_patterns
-from peerkit.logs import format_rfc3339
+from peerkit.logs import escape_unprintable, format_rfc3339
 from peerkit.metrics import Metrics, Sample
 
 if TYPE_CHECKING:
@@ -224,7 +223,7 @@ def _print_report(output: str, content: dict[str, Any], line: str, *, keeps_runn
         print_result(
             output,
             {"time": format_rfc3339(time.time()), **content},
-            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {escape_controls(line)}",
+            f"{datetime.now().astimezone():%Y-%m-%d %H:%M:%S} {escape_unprintable(line)}",
         )
     except OSError as error:
         message = f"cannot write the output: {error.strerror or error}"

@@ -17,7 +17,6 @@ from gossiper_tools.tablediff.values import (
     choose_time_format,
     choose_uuid_format,
     convert_row,
-    escape_controls,
     find_differing_fields,
     format_number,
     format_value,
@@ -148,4 +147,3 @@ def test_different_values_are_displayed_differently() -> None:
         (None, 1),
     ]
     assert [format_value(*pair) for pair in pairs] == ["'1'", "'1'", "1", "0xff", "\\xff", "1.5", None]
-    assert escape_controls("é\n\x1b") == "é\\x0a\\x1b"
