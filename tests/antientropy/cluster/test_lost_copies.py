@@ -519,11 +519,12 @@ async def test_backup_from_before_a_purge_resurrects_nothing(nodes: Machines, hi
     restore = nodes.machine(3).back_up("rows")
     await nodes[1].put(KEY, VALUE)
     await purge_a_tombstone(nodes)
-    for number in (1, 2, 3) if history == "every node refilled" else ():
-        await nodes.stop(number)
-        nodes.machine(number).erase("rows")
-        await nodes.start(number)
-        await nodes.settle()
+    if history == "every node refilled":
+        for number in (1, 2, 3):
+            await nodes.stop(number)
+            nodes.machine(number).erase("rows")
+            await nodes.start(number)
+            await nodes.settle()
     await nodes.stop(2, 3)
     if history == "peer wiped":
         nodes.machine(2).erase("rows")

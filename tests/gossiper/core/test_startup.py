@@ -413,8 +413,9 @@ def test_first_reply_with_wrong_clock_is_not_a_majority() -> None:
 @pytest.mark.parametrize("has_failures", [False, True])
 def test_single_reply_is_majority_if_no_other_arrives(has_failures: bool) -> None:
     node = make_skewed_node(2 * DAY, silent_peers=(B, C))
-    for peer in (B, C) if has_failures else ():
-        node.fail(peer, "unavailable")
+    if has_failures:
+        for peer in (B, C):
+            node.fail(peer, "unavailable")
     node.wait(0 if has_failures else 5)
     with pytest.raises(JoinError, match="clock"):
         node.get_outcome()

@@ -347,8 +347,9 @@ async def test_member_that_nobody_can_reach_does_not_lead(cluster: Members, *, h
     old, _ = await elect(cluster)
     endpoint, others = "10.0.0.9:7000", cluster.nodes
     cluster.block_calls_to(endpoint)
-    for node in others if has_led_alone else ():
-        cluster.network.cut(node.endpoint, endpoint)
+    if has_led_alone:
+        for node in others:
+            cluster.network.cut(node.endpoint, endpoint)
     hidden = await cluster.start_node(endpoint, seeds=(endpoint, *(node.endpoint for node in others)))
     await asyncio.sleep(15)
     assert any(claim.endpoint == endpoint for claim in list_claims(cluster)) == has_led_alone

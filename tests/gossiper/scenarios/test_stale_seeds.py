@@ -36,8 +36,9 @@ async def test_members_start_soon_after_name_is_corrected(
     cluster: Members, names: dict[str, Callable[[], list[str]]], old_address: str
 ) -> None:
     names["shop"] = change_after(5, [OLD], [A, B, C])
-    for endpoint in (A, B, C) if old_address == "is silent" else ():
-        cluster.network.cut(endpoint, OLD)
+    if old_address == "is silent":
+        for endpoint in (A, B, C):
+            cluster.network.cut(endpoint, OLD)
     async with asyncio.timeout(10):
         await asyncio.gather(*(cluster.start_node(endpoint, seeds=("dns:shop:7000",)) for endpoint in (A, B, C)))
         await cluster.converged()

@@ -33,8 +33,10 @@ def find_expressions(document: Any) -> Iterable[str]:
     """Yield every PromQL expression in a dashboard or rules file."""
     if isinstance(document, dict):
         yield from (value for key, value in document.items() if key == "expr")
-    for child in document.values() if isinstance(document, dict) else document if isinstance(document, list) else ():
-        yield from find_expressions(child)
+        yield from find_expressions(list(document.values()))
+    elif isinstance(document, list):
+        for child in document:
+            yield from find_expressions(child)
 
 
 def fetch(url: str) -> str:

@@ -164,8 +164,11 @@ class Trial:
             if must_complete:
                 raise
         after = self._check_target()
-        for table in self.example.tables if must_complete else ():
-            assert not diff_rows(self.expected.build_goal(table), after[table]).keys, "the script left differing rows"
+        if must_complete:
+            for table in self.example.tables:
+                assert not diff_rows(self.expected.build_goal(table), after[table]).keys, (
+                    "the script left differing rows"
+                )
 
     def check_repair(self, undo_file: Path) -> None:
         sequences = oracle.read_sequences(self.target)

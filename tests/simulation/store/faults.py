@@ -214,7 +214,9 @@ async def remove(world: StoreWorld, machine: StoreMachine, rng: Random, seconds:
         else:
             await machine.crash()
         world.oracle.removable.add(host_id)
-        for _ in range(_REMOVE_ATTEMPTS * bool(others)):
+        for _ in range(_REMOVE_ATTEMPTS):
+            if not others:
+                break
             await asyncio.sleep(3.0)  # The attempts may outlast the fault phase, because a removal takes time.
             if await world.operate(rng.choice(others), "removal", lambda node: node.remove(host_id)):
                 break

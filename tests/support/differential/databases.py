@@ -255,8 +255,9 @@ class Database:
         if self.engine == POSTGRESQL:
             for table in tables:
                 name = self.quote(table.name)
-                for reference in table.references if self._has_constraints else ():
-                    self._define(f"alter table {name} add {self._format_reference(reference)}")
+                if self._has_constraints:
+                    for reference in table.references:
+                        self._define(f"alter table {name} add {self._format_reference(reference)}")
                 if table.key[0].is_serial:
                     key = self.quote(table.key[0].name)
                     [(start,)] = self.session.run(f"select coalesce(max({key}), 0) + 1 from {name}")
