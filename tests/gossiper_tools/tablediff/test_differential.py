@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import pytest
 from differential import oracle
-from differential.column_types import MARIADB
+from differential.column_types import MARIADB, POSTGRESQL
 from differential.databases import AUDIT_TABLE, DRIVER_ERRORS, Database, Servers, list_triggers, open_databases
 from differential.generator import SOURCE, TARGET, Generator, Table, choose_engines
 from differential.oracle import (
@@ -36,6 +36,8 @@ FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
+#: What PostgreSQL says about a value that it cannot parse. It names the type instead of the column.
+POSTGRESQL_INPUT_ERRORS: Final = ("invalid input", "invalid XML", "out of range", "malformed")
 
 
 @pytest.fixture(scope="module")
@@ -256,8 +258,8 @@ class Trial:
             else:
                 names = oracle.list_unstorable_columns(self.servers, table, source[key])
                 words = [self.example.get_name(name, TARGET) for name in names]
-                # If PostgreSQL cannot parse a value, it quotes the value instead of naming the column.
-                words += [f'"{source[key].stored[name]}"' for name in names]
+                if names and self.target.engine == POSTGRESQL:
+                    words += POSTGRESQL_INPUT_ERRORS
             assert any(word in reason for word in words), f"the reason contains none of {words}: {reason}"
 
 
