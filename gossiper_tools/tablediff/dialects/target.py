@@ -251,9 +251,24 @@ class Target(ABC):
         """Return a parameter as an SQL literal on one line, whose meaning does not depend on session settings."""
 
     def fetch_samples(self, column: Column) -> list[RawValue]:
-        """Return some of the values that ``column`` holds, other than NULL."""
-        field, name = Field.from_column(column), self.database.quote(column.name)
-        query = f"select {self.database.render_value(field)} from {self.table.sql_name} where {name} is not null"
+        """Return some values of ``column`` other than NULL, or if it has none, of the nearest one that it references.
+
+        A reference that is spelled unlike its parent, such as a UUID without hyphens, would violate its foreign key.
+        """
+        candidates = [(self.table.name, column.name)]
+        for table_name, column_name in candidates:
+            if samples := self._read_samples(self.describe(table_name), column_name):
+                return samples
+            outgoing, _ = self.fetch_foreign_keys(table_name)
+            for foreign_key in outgoing:
+                for name, parent_name in zip(foreign_key.columns, foreign_key.parent_columns, strict=True):
+                    if name == column_name and (foreign_key.parent, parent_name) not in candidates:
+                        candidates.append((foreign_key.parent, parent_name))
+        return []
+
+    def _read_samples(self, table: Table, column_name: str) -> list[RawValue]:
+        field, name = Field.from_column(table.get_column(column_name)), self.database.quote(column_name)
+        query = f"select {self.database.render_value(field)} from {table.sql_name} where {name} is not null"
         parse = self.database.make_parser(field)
         return [parse(raw) for (raw,) in self.database.stream(f"{query} limit {_SAMPLE_SIZE}")]
 

@@ -219,3 +219,19 @@ def test_mapped_table_is_repaired_together_with_all_others(
         assert word in capsys.readouterr().err
     with pytest.raises(ValueError, match="combined"):
         repair_schema(a, b, tables=["orders"], table_map={"Client": "people"}, source="A")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_first_reference_is_spelled_like_its_parent(new_database: NewDatabase, kind: str) -> None:
+    key = "123E4567E89B42D3A45642661417400F"
+    schema = (
+        "create table users (id {} primary key)",
+        "create table admins (id {} primary key, foreign key (id) references users (id))",
+        "create table owners (id {} primary key, foreign key (id) references admins (id))",
+    )
+    rows = [f"insert into {table} values ('{key}')" for table in ("users", "admins", "owners")]
+    a = new_database("postgresql", *(statement.format("uuid") for statement in schema), *rows)
+    b = new_database(kind, *(statement.format("varchar(36)") for statement in schema), rows[0])
+    repair_schema(a, b, **APPLY)
+    assert run_sql(b, "select id from owners") == [(key,)]
