@@ -6,7 +6,7 @@
 * While it is catching up (see ``catch_up``), it does so in every fifth round too.
 * Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
 * A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
-  After a pause, this node searches its own host once too.
+  After a pause, a seed searches its own host once too.
 
 Source: Cassandra's ``Gossiper.GossipTask``.
 """
@@ -60,8 +60,8 @@ class ExchangeSchedule:
         self.seeds: tuple[str, ...] = ()
         self.silent_seeds: dict[str, None] = {}
         self._seeds_by_host: dict[str, list[str]] = {}
-        self._own_host_rounds = 0
-        """The number of rounds in which this node still searches its own host."""
+        self._unsearched_seeds: list[str] = []
+        """The seeds on this node's host that it has not tried since its last pause."""
         self._catch_up = catch_up
         self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
         self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
@@ -81,7 +81,12 @@ class ExchangeSchedule:
 
     def record_pause(self) -> None:
         """Record a pause, during which workers on this host may have started a cluster without this node."""
-        self._own_host_rounds = len(self.seeds) // SEARCHED_PORTS_PER_ROUND + 1
+        if self._state.endpoint not in self.seeds:
+            return
+        host, _ = parse_endpoint(self._state.endpoint)
+        for seed in self._seeds_by_host[host]:
+            if seed != self._state.endpoint and seed not in self._unsearched_seeds:
+                self._unsearched_seeds.append(seed)
 
     def start_round(self) -> list[str]:
         """Return the distinct peers with which this round exchanges digests."""
@@ -94,7 +99,7 @@ class ExchangeSchedule:
         is_due |= self._active_rounds > 0 or not self._overlay.neighbors
         self._active_rounds = max(0, self._active_rounds - 1)
         peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
-        return list(dict.fromkeys(peers + self._search_lost_hosts()))
+        return list(dict.fromkeys(peers + self._search_own_host() + self._search_lost_hosts()))
 
     def _choose_peers(self) -> list[str]:
         neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
@@ -115,10 +120,15 @@ class ExchangeSchedule:
         probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)
         return [self._rng.choice(peers)] if peers and self._rng.random() < probability else []
 
+    def _search_own_host(self) -> list[str]:
+        """Return the next seeds to try after a pause. No other member shares this work, so none is left to chance."""
+        peers = self._unsearched_seeds[:SEARCHED_PORTS_PER_ROUND]
+        del self._unsearched_seeds[:SEARCHED_PORTS_PER_ROUND]
+        return peers
+
     def _search_lost_hosts(self) -> list[str]:
         """Return seeds on the hosts without a live member. By chance alone, two clusters would stay apart for hours."""
         hosts = list(filter(self._is_lost, self._seeds_by_host.values()))
-        self._own_host_rounds = max(0, self._own_host_rounds - 1)
         if not hosts or self._rng.random() >= CONTACTS_PER_UNREACHABLE / (len(self._state.peers.live) + 1):
             return []
         peers = []
@@ -127,13 +137,11 @@ class ExchangeSchedule:
             peers.append(seeds[0])
             start = self._round * SEARCHED_PORTS_PER_ROUND
             peers += [seeds[(start + offset) % len(seeds)] for offset in range(SEARCHED_PORTS_PER_ROUND)]
-        return [peer for peer in peers if peer != self._state.endpoint]
+        return peers
 
     def _is_lost(self, seeds: list[str]) -> bool:
         state = self._state
-        if state.endpoint in seeds:
-            return self._own_host_rounds > 0
-        if any(map(state.is_live_member, seeds)):
+        if state.endpoint in seeds or any(map(state.is_live_member, seeds)):
             return False
         # A name or a load balancer that stands for live members would otherwise be called in every round for ever.
         # Seeds are taken for the members' own addresses once any of them has been a member's endpoint. A balancer

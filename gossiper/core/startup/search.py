@@ -52,7 +52,8 @@ from gossiper.limits import ENDPOINTS_MAX
 ABSENT_PEER_WAIT_INTERVALS: Final = 10
 #: The factor by which the search may exceed its timeout while deferred states keep arriving.
 CATCH_UP_TIMEOUT_FACTOR: Final = 20
-#: How long a founder searches on if all targets are ports of its own host, where no link can be down.
+#: How long a founder searches on if all targets are ports of its own host, where no link can be down. Members
+#: on other hosts that are not seeds have this long to find it before it leads.
 LOCAL_ALONE_INTERVALS: Final = 3
 
 

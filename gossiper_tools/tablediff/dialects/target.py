@@ -256,7 +256,7 @@ class Target(ABC):
         A reference that is spelled unlike its parent, such as a UUID without hyphens, would violate its foreign key.
         """
         candidates = [(self.table.name, column.name)]
-        for table_name, column_name in candidates:
+        for table_name, column_name in candidates:  # The list grows, as in a breadth-first search.
             if samples := self._read_samples(self.describe(table_name), column_name):
                 return samples
             outgoing, _ = self.fetch_foreign_keys(table_name)

@@ -71,3 +71,18 @@ async def test_paused_worker_finds_those_that_started_on_its_host_meanwhile(clus
     cluster.resume(paused)
     await asyncio.sleep(15)
     assert paused.is_alive(second.endpoint)
+
+
+@pytest.mark.parametrize("port", [7002, 7009, 7014, 7019])
+@cluster_of(0)
+async def test_paused_worker_with_many_peers_searches_every_port_of_its_host(cluster: Members, port: int) -> None:
+    seeds = ("127.0.0.2:7000-7019",)
+    paused = await cluster.start_node("127.0.0.2:7001", seeds=seeds)
+    for number in range(10, 20):
+        await cluster.start_node(f"127.0.0.{number}:7000", seeds=(paused.endpoint,))
+    cluster.pause(paused)
+    stray = await cluster.start_node(f"127.0.0.2:{port}", seeds=(f"127.0.0.2:{port}",))
+    await asyncio.sleep(30)
+    cluster.resume(paused)
+    await asyncio.sleep(25)
+    assert paused.is_alive(stray.endpoint)
