@@ -214,10 +214,16 @@ class Investigator:
     def _search_bridge(self) -> list[Effect]:
         """Ask all peers about one member if several are silent, which may be a partition that one peer bridges."""
         # That peer is rarely among the monitors and neighbors, and the votes would be in before it became known.
-        members = [member for member in self._state.overlay.silent if not self._investigations[member].is_refused]
+        members = list(filter(self._may_be_cut_off, self._state.overlay.silent))
         if len(members) <= 1 or self._timeouts.health.is_overloaded:
             return []
         return self.relays.search_bridge(members[0], self._describe(members[0]))
+
+    def _may_be_cut_off(self, member: Member) -> bool:
+        # Probes from all peers would bury a member that is only slow, so whatever delays the vote delays the search.
+        investigation = self._investigations[member]
+        seconds = self._get_connect_timeout(member, investigation)
+        return not investigation.is_refused and self._timeouts.has_lasted(investigation.probing_since, seconds)
 
     # -- probing -----------------------------------------------------------------------------------------------------
 

@@ -767,6 +767,20 @@ def test_shutdown_withdraws_a_suspicion() -> None:
     assert node.get_liveness() is ALIVE
 
 
+def test_search_for_a_bridge_is_delayed_with_the_vote() -> None:
+    node = Watcher(40)
+    node.silent.update([node.target, node.other])
+    scouts = set(node.peers) - node.silent
+    for step in range(16):
+        node.ask(node.target, node.other)
+        node.run(0.25)
+        node.receive(EchoRequest(build_sender(node.other), node.state.table.local.generation))
+        if step == 8:
+            assert len(node.state.overlay.silent) == 2
+            assert not scouts.issubset(node.list_receivers(IndirectEchoRequest))
+    assert scouts.issubset(node.list_receivers(IndirectEchoRequest))
+
+
 def test_overloaded_node_neither_probes_its_neighbors_nor_searches_for_a_bridge() -> None:
     node = Watcher(40)
     node.engine.health.score = HEALTH_SCORE_MAX
