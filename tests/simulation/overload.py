@@ -23,9 +23,9 @@ RECOVERY_SECONDS_MAX: Final = 30.0
 IDLE_RATE_FACTOR: Final = 1.25
 #: The range of the share of its CPU time that a starved member would need for its idle traffic alone.
 _LOAD_RANGE: Final = (0.3, 3.0)
-#: The limit of that share if other members keep their speed. A member whose backlog grows even while it is idle falls
-#: silent for longer than the suspicion timeout, so that they cannot distinguish it from a dead host.
-_MEMBER_LOAD_MAX: Final = 1.0
+#: The limit of that share if other members keep their speed. A member needs the rest to answer the probes of its
+#: monitors. Otherwise its backlog grows until they cannot distinguish it from a dead host.
+_MEMBER_LOAD_MAX: Final = 0.7
 #: The time after the start at which the cluster is idle, and the time over which a message rate is measured.
 _SETTLE_SECONDS: Final = 15.0
 _RATE_SECONDS: Final = 10.0
