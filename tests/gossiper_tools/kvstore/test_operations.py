@@ -148,7 +148,8 @@ async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> N
 
 
 async def test_five_nodes_hold_three_copies_of_each_row(nodes: InProcessNodes) -> None:
-    cluster = await nodes.start_cluster("1", "2", "3", "4", "5", replication_factor=None)
+    # With the usual short interval, five nodes in one process can use up the CPU time that a busy machine gives it.
+    cluster = await nodes.start_cluster("1", "2", "3", "4", "5", replication_factor=None, interval_seconds=0.5)
     keys = {b"key %d" % number for number in range(200)}
     async with create_client(cluster[0]) as client:
         await client.write([Mutation(key) for key in keys])
