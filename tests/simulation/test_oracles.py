@@ -16,7 +16,7 @@ from tests.simulation.store.history import Operation, find_anomaly
 from tests.simulation.tenures import Reign, Tenures
 
 #: Several seeds are tried, because an unrelated change can alter the course of a run.
-SEEDS = (4, 1, 2, 3, 5, 6, 7, 8)
+SEEDS = (4, 13, 21, 22, 15, 24, 1, 2, 3, 5, 6, 7, 8)
 
 
 def assert_detected(*invariants: str, **options: Any) -> None:

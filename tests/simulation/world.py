@@ -160,7 +160,8 @@ class World:
     async def _watch(self, machine: Machine) -> None:
         """Restart the node with a new identity if its gossiper stops by itself, which only a removal may cause."""
         node, gossiper = machine.node, machine.member
-        assert gossiper is not None
+        if gossiper is None:  # A fault has ended the node before this task began.
+            return
         await gossiper.wait_stopped()
         if machine.node is not node:
             return
