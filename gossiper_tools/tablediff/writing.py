@@ -472,8 +472,13 @@ class _Attempt:
     def _apply(self, action: Action, candidates: Iterator[Batch], batch_actions: Sequence[Action]) -> None:
         """Run the ``action`` statements of the batches that have one of ``batch_actions``."""
         batches = [batch for batch in candidates if batch.action in batch_actions]
-        if action is not Action.UPDATE and self._apply_together(action, batches):
-            return
+        enforcing = list(filter(self._is_enforcing, batches))
+        # The other batches can be written in any order. They go first, because these may depend on them.
+        self._apply_separately(action, [batch for batch in batches if not self._is_enforcing(batch)])
+        if action is Action.UPDATE or not self._apply_together(action, enforcing):
+            self._apply_separately(action, enforcing)
+
+    def _apply_separately(self, action: Action, batches: Sequence[Batch]) -> None:
         for batch in batches:
             if action is Action.UPDATE and not batch.target.updated_fields:
                 continue  # The verification names the column that differs.
@@ -483,7 +488,7 @@ class _Attempt:
     def _apply_together(self, action: Action, batches: Sequence[Batch]) -> bool:
         """Try one statement for all batches, which is the only way to write a cycle of enforced foreign keys."""
         size = sum(batch.rows.get_size(change.key) for batch in batches for change in batch.changes)
-        if len(batches) < 2 or size > 8 * BATCH_BYTES_MAX or not all(map(self._is_enforcing, batches)):
+        if len(batches) < 2 or size > 8 * BATCH_BYTES_MAX:
             return False
         parts = [
             (batch.target, *self._build_rows(batch, action, changes))

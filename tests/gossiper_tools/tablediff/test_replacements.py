@@ -230,3 +230,20 @@ def test_undo_writes_nothing_while_one_of_its_tables_is_renamed(new_database: Ne
     with pytest.raises(TablesError, match="users"):
         undo(b, "shop.undo")
     assert run_sql(b, "select * from orders") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("enforcing", ["a", "b", "ab", "bc"])
+def test_cycle_is_written_if_only_some_tables_can_suspend_their_foreign_keys(
+    new_database: NewDatabase, enforcing: str
+) -> None:
+    tables = [f"create table {name} (id int primary key, next int not null)" for name in "abc"]
+    constraints = [f"alter table {name} add unique (next) deferrable" for name in enforcing]
+    for child, parent in zip("abc", "bca", strict=True):
+        constraints.append(f"alter table {child} add foreign key (next) references {parent}")
+    a = new_database(S, *tables, *(f"insert into {name} values (1, 1)" for name in "abc"))
+    b = new_database(P, *tables, *constraints)
+    repair_schema(a, b, apply=True, **OPTIONS)
+    assert run_sql(b, "select count(*) from a, b, c") == [(1,)]
+    repair_schema(new_database(S, *tables), b, apply=True, delete_percent_max=100, **OPTIONS)
+    assert run_sql(b, "select * from a union select * from b union select * from c") == []
