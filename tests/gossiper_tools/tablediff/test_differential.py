@@ -196,22 +196,32 @@ class Trial:
     def check_undo(self, undo_file: Path) -> None:
         """Check that an undo restores the stored values exactly, and that a second undo writes nothing."""
         example, before = self.example, self.expected.before
-        current = take_snapshot(self.target)
         if not undo_file.exists():
-            oracle.assert_unchanged(before, current, "rows were written without an undo file")
+            oracle.assert_unchanged(before, take_snapshot(self.target), "rows were written without an undo file")
             return
         allow = []
         if example.is_restricted and self.target.engine == MARIADB and "hidden-references" not in example.allow:
             allow.append("hidden-references")  # This user could insert rows without the risk, but cannot delete them.
-        for _ in range(2):
-            counts = [diff_rows(before[table], current[table]).counts for table in example.tables]
-            results = undo(self.target.url, undo_file, allow=allow)
-            self.log += ["-- undo", *map(repr, results)]
-            assert all(result.completed for result in results), f"the undo is incomplete: {results}"
-            current = self._check_target()
-            oracle.assert_unchanged(before, current, "the undo did not restore rows")
-            written = [(result.inserted, result.updated, result.deleted) for result in results]
-            assert sorted(filter(any, written)) == sorted(filter(any, counts)), "the undo's counts are wrong"
+        is_complete = self._undo(self.target.url, undo_file, allow)
+        if not is_complete and example.is_restricted and any(table.references for table in example.tables):
+            # The repair may have added a reference to a row, which then changes only with suspended foreign keys.
+            is_complete = self._undo(self.target.administrator_url, undo_file, allow)
+        assert is_complete, "the undo is incomplete"
+        assert self._undo(self.target.url, undo_file, allow), "the second undo is incomplete"
+
+    def _undo(self, url: str, undo_file: Path, allow: list[str]) -> bool:
+        """Run an undo, check that its report is true, and return whether it has completed."""
+        previous = take_snapshot(self.target)
+        results = undo(url, undo_file, allow=allow)
+        self.log += ["-- undo", *map(repr, results)]
+        current = self._check_target()
+        counts = [diff_rows(current[table], previous[table]).counts for table in self.example.tables]
+        written = [(result.inserted, result.updated, result.deleted) for result in results]
+        assert sorted(filter(any, written)) == sorted(filter(any, counts)), "the undo's counts are wrong"
+        is_complete = all(result.completed for result in results)
+        if is_complete:
+            oracle.assert_unchanged(self.expected.before, current, "the undo did not restore rows")
+        return is_complete
 
     def _must_script_complete(self, table: Table) -> bool:
         """Return True if single statements in foreign-key order suffice. A script cannot resolve swaps or cycles."""

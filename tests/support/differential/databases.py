@@ -165,6 +165,7 @@ class Database:
 
     Attributes:
         url: The URL for the code under test, which names the restricted user if the example has one.
+        administrator_url: The URL for a user with all privileges.
         definitions: The statements that created the schema.
     """
 
@@ -192,6 +193,7 @@ class Database:
             path = directory / f"{name}.db"
             self.session = Session(SQLITE, stack.enter_context(closing(sqlite3.connect(path, isolation_level=None))))
             self.url = f"sqlite:///{path}"
+        self.administrator_url = self.url
         if example.is_restricted and self.engine != SQLITE:
             self.url = self.url.replace("//postgres@", f"//{_USER}@").replace("//root@", f"//{_USER}@")
 
