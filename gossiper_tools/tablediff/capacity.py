@@ -59,7 +59,7 @@ class Capacity:
 
     def _check_number(self, type_: str, text: str) -> None:
         self._check_scale(text)
-        if not (number := Decimal(text)).is_finite():
+        if (number := Decimal(text)).is_nan():
             return
         if bits := _BITS_BY_TYPE.get(type_):
             lowest = 0 if self.is_unsigned else -(2 ** (bits - 1))

@@ -247,3 +247,26 @@ def test_cycle_is_written_if_only_some_tables_can_suspend_their_foreign_keys(
     assert run_sql(b, "select count(*) from a, b, c") == [(1,)]
     repair_schema(new_database(S, *tables), b, apply=True, delete_percent_max=100, **OPTIONS)
     assert run_sql(b, "select * from a union select * from b union select * from c") == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "type_", "value", "fits"),
+    [
+        (P, "numeric(9, 2)", "'infinity'", False),
+        (P, "numeric", "'infinity'", True),
+        (S, "decimal(10, 2)", "0.123456789012345678901", False),
+        (S, "integer", "9223372036854775809", False),
+        (S, "real", "9007199254740993", False),
+        (S, "integer", "9007199254740993", True),
+        (S, "text", "0.123456789012345678901", True),
+        (S, "", "0.123456789012345678901", True),
+    ],
+)
+def test_dry_run_predicts_whether_a_number_fits(
+    new_database: NewDatabase, kind: str, type_: str, value: str, fits: bool
+) -> None:
+    a = new_database(P, "create table t (id int primary key, n numeric)", f"insert into t values (1, {value})")
+    b = new_database(kind, f"create table t (id int primary key, n {type_})")
+    for apply in (False, True):
+        assert repair(a, b, table="t", apply=apply, **OPTIONS).inserted == fits

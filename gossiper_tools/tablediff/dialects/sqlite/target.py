@@ -11,6 +11,7 @@ import re
 import sqlite3
 from collections.abc import Sequence
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 
 from gossiper_tools.tablediff.capacity import Capacity
@@ -31,6 +32,7 @@ from gossiper_tools.tablediff.values import (
     DYNAMIC_PARSERS,
     Converter,
     Invalid,
+    RawValue,
     choose_time_format,
     choose_uuid_format,
     format_number,
@@ -170,9 +172,7 @@ class _SqliteTarget(Target):
                 samples, "hex" if "(32)" in type_ else "bytes" if "blob" in type_ or "(16)" in type_ else "text"
             )
         if field.kind is Kind.NUMBER:
-            has_text_affinity = "int" not in type_ and any(word in type_ for word in ("char", "clob", "text"))
-            is_text = has_text_affinity or 2 * sum(isinstance(raw, str) for raw in samples) > len(samples)
-            return _encode_number_as_text if is_text else _encode_number
+            return _choose_number_format(type_, samples)
         return choose_time_format(field.kind, samples) if is_temporal else lambda value: value
 
     def render_literal(self, parameter: Any) -> str:
@@ -219,6 +219,28 @@ def _render_float(value: float) -> str:
     count, rest = divmod(abs(exponent), _SHIFT_MAX)
     scaling = "".join(f" {operator} {2**shift}" for shift in [rest] + [_SHIFT_MAX] * count)
     return f"(/* {value!r} */ cast({mantissa} as real){scaling})"
+
+
+def _choose_number_format(type_: str, samples: Sequence[RawValue]) -> Converter:
+    """Return the encoder of numbers for a declared type, by SQLite's rules for the affinity of a column."""
+    if "int" in type_:
+        return partial(_encode_exactly, converted_types=(str,))
+    if any(word in type_ for word in ("char", "clob", "text")):
+        return _encode_number_as_text
+    if "blob" in type_ or type_ in ("untyped", "any"):
+        is_text = 2 * sum(isinstance(raw, str) for raw in samples) > len(samples)
+        return _encode_number_as_text if is_text else _encode_number
+    if any(word in type_ for word in ("real", "floa", "doub")):
+        return partial(_encode_exactly, converted_types=(str, int))
+    return partial(_encode_exactly, converted_types=(str,))
+
+
+def _encode_exactly(value: Any, converted_types: tuple[type, ...]) -> int | float | str:
+    """Encode a number for a column that turns ``converted_types`` into floats. A script would not notice rounding."""
+    number = _encode_number(value)
+    if isinstance(number, converted_types) and format_number(float(value)) != format_number(value):
+        raise ValueError(f"it would be rounded to {float(value)!r}")
+    return number
 
 
 def _encode_number(value: Any) -> int | float | str:
