@@ -71,6 +71,8 @@ class _Candidacy:
     claim: Claim = field(default_factory=Claim)
     highest_ballot: int = 0
     """The highest ballot that was seen in a claim, or token that the application has reported."""
+    outbid_at: float = NEVER
+    """The last time at which the claim of a peer raised ``highest_ballot``."""
     stored_token: int = 0
     """The highest token that the application has reported from its store."""
     vacant_since: float = math.inf
@@ -138,6 +140,10 @@ class Leadership:
         if not (self.get_token(role) and self._has_majority and self._is_serving(self._state.table.local)):
             return False
         candidacy = self._candidacies[role]
+        # When a partition heals, the claim of a successor can arrive before that member is alive again.
+        is_outbid = any(claim.ballot > candidacy.claim.ballot for claim in self._claims.get(role, {}).values())
+        if is_outbid and self._state.now.monotonic < candidacy.outbid_at + self._return_seconds:
+            return False
         return candidacy.claim.token >= max(1, candidacy.stored_token) and candidacy.contested_since == math.inf
 
     # -- input -------------------------------------------------------------------------------------------------------
@@ -210,8 +216,9 @@ class Leadership:
             self._claims[role].pop(member, None)
         for role, claim in claims.items():
             self._claims.setdefault(role, {})[member] = claim
-            if (candidacy := self._candidacies.get(role)) is not None:
-                candidacy.highest_ballot = max(candidacy.highest_ballot, claim.ballot)
+            candidacy = self._candidacies.get(role)
+            if candidacy is not None and claim.ballot > candidacy.highest_ballot:
+                candidacy.highest_ballot, candidacy.outbid_at = claim.ballot, self._state.now.monotonic
 
     def _drop_former_members(self) -> None:
         """Drop the claims of members that were forgotten or have restarted. Until then, they count as stopped."""
