@@ -137,6 +137,7 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
         if rng.random() < 0.1 and len(world.machines) < world.swarm.nodes + _NEWCOMERS_MAX:
             world.counts["join"] += 1
             await world.revive(world.add_machine())
+            await asyncio.sleep(_SETTLE_SECONDS)  # Victims that do not know the newcomer yet may count as half.
         followers = [machine for machine in _list_machines(world) if machine is not leader]
         victims = rng.sample(followers, rng.randint(1, len(followers) // 2))
         kind = rng.choice([*["isolate"] * 4, "firewall", "deafen", "mute", "pause", "kill", "power failure", "stop"])
@@ -147,6 +148,9 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
             may_lead |= {victim.endpoint for victim in victims}
         await _disturb(world, kind, victims, seconds)
         await asyncio.sleep(rng.choice([0.5, 2.0, 5.0]))
+        # The next fault could make the sides of two leaders equal, and the higher token would then rightly win.
+        if any(victim.endpoint in may_lead for victim in victims):
+            await asyncio.sleep(_SETTLE_SECONDS)
     await _wait_for_recovery(world, runs)
     for at, observer, new_token in runs.leader_changes:
         if at > since and observer in bystanders:
