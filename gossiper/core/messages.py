@@ -23,7 +23,7 @@ request                  meaning                                                
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
@@ -234,8 +234,10 @@ class GossipDigestSyn:
     heartbeats: HeartbeatColumn | None = None
     receiver: str = ""
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
-    local_version: int = field(default=0, compare=False)
-    """The version of the sender's own state, which it needs to interpret the ACK. It is not sent on the wire."""
+    local_version: int = 0
+    """The version of the sender's own state."""
+    local_checksum: int = 0
+    """The checksum of the sender's own values at ``local_version``."""
 
 
 @dataclass(frozen=True, slots=True)

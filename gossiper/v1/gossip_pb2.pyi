@@ -140,6 +140,8 @@ class GossipDigestSyn(_message.Message):
     BUCKET_COUNT_FIELD_NUMBER: _builtins.int
     BUCKETS_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
+    LOCAL_VERSION_FIELD_NUMBER: _builtins.int
+    LOCAL_CHECKSUM_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     """The sender's wall clock in Unix milliseconds."""
     checksum: _builtins.int
@@ -147,6 +149,12 @@ class GossipDigestSyn(_message.Message):
     receiver: _builtins.str
     bucket_count: _builtins.int
     """The number of buckets, which is a power of two up to 256, and the listed ones in ascending order. 0 means 1."""
+    local_version: _builtins.int
+    """The states_version of the sender's own state, and the checksum of its values: the XOR of the xxh32 of
+    "<key> <expires_at_ms> <value>" for each value that is not deleted. A receiver that holds other values at the same
+    generation and version rejects that generation. A sender may omit both fields.
+    """
+    local_checksum: _builtins.int
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
@@ -168,10 +176,12 @@ class GossipDigestSyn(_message.Message):
         bucket_count: _builtins.int = ...,
         buckets: _abc.Iterable[_builtins.int] | None = ...,
         heartbeats: Global___HeartbeatColumn | None = ...,
+        local_version: _builtins.int = ...,
+        local_checksum: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_count", b"bucket_count", "buckets", b"buckets", "checksum", b"checksum", "digests", b"digests", "heartbeats", b"heartbeats", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_count", b"bucket_count", "buckets", b"buckets", "checksum", b"checksum", "digests", b"digests", "heartbeats", b"heartbeats", "local_checksum", b"local_checksum", "local_version", b"local_version", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -132,6 +132,8 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
                 checksum=message.checksum,
                 receiver=message.receiver,
                 heartbeats=_encode_column(message.heartbeats),
+                local_version=message.local_version,
+                local_checksum=message.local_checksum,
             )
             if message.buckets.indexes:
                 syn.bucket_count = message.buckets.total
@@ -286,7 +288,15 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
         reject("invalid_field", "a SYN with digests must list the buckets that they cover")
     as_of_ms = check_number("as_of_ms", wire.as_of_ms)
     return GossipDigestSyn(
-        sender, as_of_ms, wire.checksum, buckets, digests, _decode_column(wire), _decode_receiver(wire)
+        sender,
+        as_of_ms,
+        wire.checksum,
+        buckets,
+        digests,
+        _decode_column(wire),
+        _decode_receiver(wire),
+        check_number("local_version", wire.local_version),
+        wire.local_checksum,
     )
 
 

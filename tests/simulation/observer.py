@@ -33,7 +33,7 @@ from gossiper.core.effects import (
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointForgotten, EndpointReplaced, Event
 from gossiper.core.member import Member
-from gossiper.core.messages import VersionedValue
+from gossiper.core.messages import GossipDigestAck, Reply, Sender, VersionedValue
 from gossiper.core.versions import Now, tick_of
 from gossiper.errors import CONNECTION_REFUSED, GossipError
 from gossiper.limits import ENDPOINTS_MAX, STATES_PER_ENDPOINT_MAX
@@ -113,8 +113,10 @@ class Observer:
         """The replaced or expired generation of each endpoint, which must not reappear."""
         self._publishes: dict[int, Publish] = {}
         self._local_state: tuple[int, int, object] = (0, 0, None)
-        if owners.get_generation(self._name, engine.generation) is not None:
-            raise Violation("generation_reused", f"{self._name} reused generation {engine.generation}")
+        if (earlier_run := owners.get_generation(self._name, engine.generation)) is not None:
+            if earlier_run.has_spread or engine.config.join.has_run_before:
+                raise Violation("generation_reused", f"{self._name} reused generation {engine.generation}")
+            del owners.generations[self._name][engine.generation]  # Neither a disk nor a peer has any record of it.
         self.record_local()
         for member in self._table:  # What the node has learned during its search, when no events were observed.
             if member is not self._table.local:
@@ -154,6 +156,8 @@ class Observer:
         for effect in effects:
             if isinstance(effect, Published):
                 values_by_version.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
+            elif isinstance(effect, SendReply) and isinstance(event, RequestReceived):
+                self._check_rejection(event.request.sender, effect.reply)
             elif isinstance(effect, Count):
                 is_rejection = effect.name == "gossiper_refused_entries_total"
                 if is_rejection and effect.label not in EXPECTED_ENTRY_REJECTIONS:
@@ -162,6 +166,15 @@ class Observer:
                     )
         for version, values in values_by_version.items():
             self._check_published(version, values)
+
+    def _check_rejection(self, sender: Sender, reply: Reply) -> None:
+        """Check that a running peer is not made to start a new generation although its copy here is correct."""
+        if not isinstance(reply, GossipDigestAck) or not sender.generation:
+            return
+        if self.engine.state.quarantine.is_rejected(sender.endpoint, sender.generation, self._table.now.monotonic):
+            return
+        if any(state.endpoint == sender.endpoint and not state.heartbeat for state in reply.states):
+            raise Violation("valid_generation_rejected", f"{self._name} rejected the generation of {sender.endpoint}")
 
     def _check_published(self, version: int, values: Mapping[str, str | None]) -> None:
         """Check that the local state holds the ``values`` that were reported as published at ``version``."""
@@ -241,6 +254,7 @@ class Observer:
         truth = self._owners.get_generation(endpoint, generation)
         if truth is None:
             raise Violation("phantom_generation", f"{location} was never started by its owner")
+        truth.has_spread = True
         self._check_heartbeat(view, member.heartbeat, truth, location)
         self._check_states(member, view, truth, location)
         self._liveness.check_peer(

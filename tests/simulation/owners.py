@@ -35,6 +35,8 @@ class Generation:
     """The process that runs this generation."""
     has_ended: bool = False
     """Whether the process has disabled gossip or moved on to another generation."""
+    has_spread: bool = False
+    """Whether another node has ever held this generation."""
 
     voters: set[str] = field(default_factory=set)
     """The members that have voted against this generation."""

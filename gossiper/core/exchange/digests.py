@@ -32,6 +32,8 @@ from itertools import chain
 from random import Random
 from typing import Final
 
+from xxhash import xxh32_intdigest
+
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
 from gossiper.core.member import Member
@@ -89,6 +91,7 @@ class DigestExchange:
             tuple([member.build_digest() for member in table.list_gossiped(buckets)]),
             self._detection.pack_heartbeats(buckets, as_of_ms),
             local_version=table.local.states_version,
+            local_checksum=_hash_values(table.local),
         )
 
     # -- the responder -----------------------------------------------------------------------------------------------
@@ -108,6 +111,8 @@ class DigestExchange:
         if syn.buckets.indexes:
             return self._reply_to_digests(syn, ack, peer)
         if syn.checksum == table.checksum:
+            if self._rejects_generation(syn, peer):
+                ack = replace(ack, states=self._build_rejection(syn.sender.endpoint, syn.sender.generation, ()))
             state.record_peer_knowledge(peer, table.local.generation, table.local.states_version)
         else:
             ack = replace(ack, bucket_checksums=table.get_bucket_checksums(_choose_bucket_count(len(table))))
@@ -124,7 +129,7 @@ class DigestExchange:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
         states = self._select_states(differences.to_send)
         deferred_count = len(differences.to_send) - len(states)
-        if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
+        if self._rejects_generation(syn, peer):
             states += self._build_rejection(sender.endpoint, sender.generation, states)
         ack = replace(ack, requests=tuple(differences.requests), states=states, deferred=deferred_count)
         warnings = _report_future_generations(differences.future_count, len(syn.digests))
@@ -152,10 +157,20 @@ class DigestExchange:
             *_count_deferred_states(deferred_count),
         ]
 
+    def _rejects_generation(self, syn: GossipDigestSyn, peer: Member | None) -> bool:
+        """Return True if the sender's generation is quarantined, or ``peer`` holds values that it never published."""
+        if self._state.quarantine.is_rejected(syn.sender.endpoint, syn.sender.generation, self._table.now.monotonic):
+            return True
+        # Of a member that is gone, a restart keeps only some values.
+        if peer is None or peer.is_gone or peer.states_version != syn.local_version:
+            return False
+        # A node that has lost its disk may repeat a generation. The digests of its two runs would look equal forever.
+        return _hash_values(peer) != syn.local_checksum
+
     def _build_rejection(
         self, endpoint: str, generation: int, states: tuple[EndpointState, ...]
     ) -> tuple[EndpointState, ...]:
-        """Return the notice that makes a quarantined node start a new generation, unless ``states`` has a later one."""
+        """Return the notice that makes a node start a new generation, unless ``states`` has a later one."""
         if any(state.endpoint == endpoint for state in states):
             return ()
         return (build_rejection_state(endpoint, generation, self._table.local.interval_ms),)
@@ -270,6 +285,15 @@ def _compare_counters(member: Member, digest: GossipDigest, differences: _Differ
     if is_outdated or 0 < digest.heartbeat < member.heartbeat:
         differences.to_send.append((member, digest.states_version))
     differences.has_updates |= is_outdated
+
+
+def _hash_values(member: Member) -> int:
+    """Return a checksum of a member's values. It omits tombstones, which the nodes purge at different times."""
+    checksum = 0
+    for key, value in member.values.items():
+        if not value.deleted:
+            checksum ^= xxh32_intdigest(f"{key} {value.expires_at_ms} {value.value}".encode())
+    return checksum
 
 
 def _choose_bucket_count(member_count: int) -> int:

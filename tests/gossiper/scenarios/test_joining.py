@@ -218,6 +218,45 @@ async def test_new_node_can_reuse_former_address_of_member(cluster: Members, sce
         await cluster.wait_for_view(NEW_ENDPOINT, "alive", within_seconds=200)
 
 
+@pytest.mark.parametrize("detection", ["monitors", "heartbeats"])
+@pytest.mark.parametrize("host_id", [None, str(uuid.UUID(int=5))])
+@cluster_of(0)
+async def test_two_runs_that_chose_the_same_generation_are_told_apart(
+    cluster: Members, detection: str, host_id: str | None
+) -> None:
+    """Without a disk and with a slow clock, a node counts on from what its seed knows, which may miss the last run."""
+    a, b = [await cluster.start_node(failure_detection=detection) for _ in range(2)]
+
+    async def start(seed: AsyncGossiper, run: str) -> AsyncGossiper:
+        return await cluster.start_node(
+            NEW_ENDPOINT,
+            data_dir=None,
+            host_id=host_id,
+            seeds=(seed.endpoint,),
+            metadata={"run": run},
+            failure_detection=detection,
+        )
+
+    first = await start(a, "first")
+    await cluster.converged()
+    await cluster.kill(first)
+    cluster.clocks[NEW_ENDPOINT].jump_wall(-600)
+    cluster.split([a, first], [b])
+    second = await start(a, "second")
+    generation = second.generation
+    await asyncio.sleep(0.1)
+    await cluster.kill(second)
+    cluster.network.heal_all()
+    cluster.split([a], [b, second])
+    third = await start(b, "third")
+    assert third.generation == generation
+    await asyncio.sleep(30)
+    cluster.network.heal_all()
+    await asyncio.sleep(120)
+    views = [view for node in (a, b) for view in node.members() if view.endpoint == NEW_ENDPOINT]
+    assert [(view.metadata["run"], view.host_id, view.alive) for view in views] == [("third", third.host_id, True)] * 2
+
+
 @cluster_of(2)
 async def test_only_a_known_endpoint_can_be_assassinated(cluster: Members) -> None:
     a, b = cluster.nodes
