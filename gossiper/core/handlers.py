@@ -207,6 +207,7 @@ class MessageHandlers:
         effects, has_updates = self._digests.handle_ack(peer, syn, ack, was_fast=not score)
         if has_updates:
             self._schedule.record_difference()
+        self._follow_drops(ack)
         self._record_contact(ack.sender)
         member = self._state.table.get(ack.sender.endpoint, ack.sender.generation)
         if member is not None:
@@ -214,6 +215,17 @@ class MessageHandlers:
             if member.is_alive and member.endpoint == peer:
                 self._state.peers.record_reply(member, score)
         return effects
+
+    def _follow_drops(self, ack: GossipDigestAck) -> None:
+        """Give up the members that a peer has dropped, unless this node reaches them. Nobody gossips their end."""
+        for digest in ack.dropped:
+            member = self._state.table.get(digest.endpoint, digest.generation)
+            if member is None or member is self._state.table.local:
+                continue
+            if member.is_alive:
+                self._detection.verify_drop(member)
+            else:
+                self._state.forget_dropped(member)
 
     def _handle_receipt(self, peer: str, push: Push, receipt: Receipt) -> list[Effect]:
         self._rumours.record_reply(peer, push)

@@ -256,6 +256,8 @@ class GossipDigestAck:
     heartbeats: HeartbeatColumn | None = None
     health_score: int = 0
     """The responder's local health score, as in :class:`EchoReply`."""
+    dropped: tuple[GossipDigest, ...] = ()
+    """The generations in the SYN that the responder has dropped for good, for example after a replacement."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,10 @@ class Quarantine:
         rejected_generation = self.last_rejected_generation(endpoint, now)
         return rejected_generation is not None and generation <= rejected_generation
 
+    def is_permanent(self, endpoint: str, generation: int) -> bool:
+        """Return True if this generation of ``endpoint`` will never be accepted again."""
+        return generation <= self._permanent_entries.get(endpoint, -1)
+
     def last_rejected_generation(self, endpoint: str, now: float) -> int | None:
         """Return the highest rejected generation of ``endpoint``, or None if it is not quarantined."""
         generation, until = self._temporary_entries.get(endpoint, (-1, now))

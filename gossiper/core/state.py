@@ -46,7 +46,7 @@ from gossiper.core.member import Member
 from gossiper.core.messages import EndpointState, Liveness, Sender, VersionedValue, is_within_state_limits
 from gossiper.core.overlay import Overlay
 from gossiper.core.quarantine import FOREVER, PLACEHOLDER_HEARTBEAT, Quarantine, SavedPeer, SavedPeers
-from gossiper.core.retention import QUARANTINE_INTERVALS, Retention
+from gossiper.core.retention import GUEST_SILENCE_INTERVALS, QUARANTINE_INTERVALS, Retention
 from gossiper.core.table import EndpointTable
 from gossiper.core.versions import Now
 from gossiper.limits import ENDPOINTS_MAX, UNCONFIRMED_ENDPOINTS_MAX
@@ -426,6 +426,16 @@ class ClusterState:
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
         self.departures.drop_expired(wall_ms)
+
+    def forget_dropped(self, member: Member) -> None:
+        """Forget a member that is not alive and that a peer has dropped for good, once it has been silent a while."""
+        # A departure expires at its own time, which a peer with a wrong clock must not bring forward.
+        if member.is_gone:
+            return
+        # The wait lets a successor arrive, so that listeners learn of a replacement and not of a disappearance.
+        silent_since = max(member.known_since, member.down_at, member.running_at)
+        if self.now.monotonic - silent_since > GUEST_SILENCE_INTERVALS * self.table.local.interval_seconds:
+            self._forget(member, "silent", FOREVER)
 
     def _should_forget(self, member: Member) -> bool:
         if member.liveness is not Liveness.DOWN or member.is_gone:

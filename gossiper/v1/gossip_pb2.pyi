@@ -231,6 +231,7 @@ class GossipDigestAck(_message.Message):
     DEFERRED_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
     HEALTH_SCORE_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     deferred: _builtins.int
     """The number of endpoint states that did not fit into this message. A later exchange delivers them."""
@@ -252,6 +253,10 @@ class GossipDigestAck(_message.Message):
 
     @_builtins.property
     def heartbeats(self) -> Global___HeartbeatColumn: ...
+    @_builtins.property
+    def dropped(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipDigest]:
+        """The generations in the SYN's digests that the responder has dropped for good, for example after a replacement."""
+
     def __init__(
         self,
         *,
@@ -263,10 +268,11 @@ class GossipDigestAck(_message.Message):
         deferred: _builtins.int = ...,
         heartbeats: Global___HeartbeatColumn | None = ...,
         health_score: _builtins.int = ...,
+        dropped: _abc.Iterable[Global___GossipDigest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_checksums", b"bucket_checksums", "deferred", b"deferred", "health_score", b"health_score", "heartbeats", b"heartbeats", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_checksums", b"bucket_checksums", "deferred", b"deferred", "dropped", b"dropped", "health_score", b"health_score", "heartbeats", b"heartbeats", "requests", b"requests", "sender", b"sender", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -151,6 +151,7 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
                 health_score=message.health_score,
             )
             _add_digests(ack.requests, message.requests)
+            _add_digests(ack.dropped, message.dropped)
             return ack
         case GossipDigestAck2():
             return gossip_pb2.GossipDigestAck2(
@@ -314,6 +315,7 @@ def decode_ack(data: bytes) -> GossipDigestAck:
         wire.deferred,
         _decode_column(wire),
         _check_range("health_score", wire.health_score, 0, limits.HEALTH_SCORE_MAX),
+        _decode_digests("dropped", wire.dropped),
     )
 
 

@@ -323,8 +323,15 @@ async def leave(world: World, machine: Machine, rng: Random, _seconds: float) ->
 
 async def remove(world: World, machine: Machine, rng: Random, _seconds: float) -> None:
     """Remove or assassinate a member that this node considers down, whether or not it really is."""
+    if machine.member is not None and machine.process is not None and not machine.paused:
+        # Timers that are set from outside the process would keep firing while it is paused.
+        with suppress(KilledError):
+            await machine.process.run(_remove_member(world, machine, rng))
+
+
+async def _remove_member(world: World, machine: Machine, rng: Random) -> None:
     gossiper = machine.member
-    if gossiper is None or machine.paused:
+    if gossiper is None:
         return
     victims = [
         view for view in gossiper.members() if not view.alive and view.host_id and view.endpoint != machine.endpoint

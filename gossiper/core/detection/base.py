@@ -77,6 +77,9 @@ class FailureDetection(ABC):
         """Adapt to changes of the view. ``verdicts`` are the members whose verdicts were set."""
         return []
 
+    def verify_drop(self, member: Member) -> None:  # noqa: B027 - a default
+        """Check a live member that a peer has dropped, and mark it down if it does not reply."""
+
     def stop(self) -> list[Effect]:
         """Return the effects that end all observation, because gossip stops."""
         return []

@@ -15,6 +15,7 @@ each digest as follows:
 digest                                         action
 =============================================  =========================================================
 unknown endpoint, or higher generation         request the full state, unless it is quarantined
+generation that is quarantined for good        report it as dropped
 same generation, higher version or verdict     request the values newer than the local version
 same generation, higher heartbeat              apply the heartbeat
 same generation, anything lower                send the values newer than the digest's version
@@ -67,6 +68,7 @@ class _Differences:
     """The states to request. Each has the version that is known here, or 0 for the full state."""
     to_send: list[tuple[Member, int]] = field(default_factory=list)
     """The states to send, each with the version that the peer has."""
+    dropped: list[GossipDigest] = field(default_factory=list)
     newer_heartbeats: list[tuple[Member, int]] = field(default_factory=list)
     has_updates: bool = False
     """Whether more than heartbeats differ."""
@@ -131,7 +133,13 @@ class DigestExchange:
         deferred_count = len(differences.to_send) - len(states)
         if self._rejects_generation(syn, peer):
             states += self._build_rejection(sender.endpoint, sender.generation, states)
-        ack = replace(ack, requests=tuple(differences.requests), states=states, deferred=deferred_count)
+        ack = replace(
+            ack,
+            requests=tuple(differences.requests),
+            states=states,
+            deferred=deferred_count,
+            dropped=tuple(differences.dropped),
+        )
         warnings = _report_future_generations(differences.future_count, len(syn.digests))
         return [SendReply(ack), *_count_deferred_states(deferred_count), *warnings], differences.has_updates
 
@@ -197,6 +205,8 @@ class DigestExchange:
         if digest.generation > self._table.generation_max:
             if digest.endpoint != self._state.endpoint:
                 differences.future_count += 1
+        elif self._state.quarantine.is_permanent(digest.endpoint, digest.generation):
+            differences.dropped.append(GossipDigest(digest.endpoint, digest.generation))
         elif not self._state.quarantine.is_rejected(digest.endpoint, digest.generation, self._table.now.monotonic):
             differences.requests.append(GossipDigest(digest.endpoint, digest.generation))
 

@@ -42,6 +42,7 @@ MESSAGES: Final[dict[str, m.Message]] = {
     "syn.local": m.GossipDigestSyn(SENDER, AS_OF_MS, 7, local_version=130, local_checksum=2**32 - 2),
     "syn.digests": m.GossipDigestSyn(HEARTBEATS_SENDER, AS_OF_MS, 7, m.Buckets(8, (2, 5)), DIGESTS, COLUMN, "b"),
     "ack": m.GossipDigestAck(SENDER, AS_OF_MS, (1, 2**64 - 2)),
+    "ack.dropped": m.GossipDigestAck(SENDER, AS_OF_MS, dropped=(m.GossipDigest(C, 6),)),
     "ack.states": m.GossipDigestAck(HEARTBEATS_SENDER, AS_OF_MS, (), DIGESTS, (STATE,), 2, COLUMN, 1),
     "ack2": m.GossipDigestAck2(SENDER, (STATE,), "b"),
     "rumour": m.Rumour(SENDER, (STATE,), 3, (m.Conviction(C, 6, 2, (A, B)),), USER_EVENTS, "b"),

@@ -1,0 +1,53 @@
+"""A member that was absent during a replacement must catch up, although its peers have dropped the old node."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from members import Members, cluster_of
+
+
+@pytest.mark.parametrize("index", range(2, 8))
+@cluster_of(12)
+async def test_member_that_missed_the_conviction_drops_the_replaced_node(cluster: Members, index: int) -> None:
+    """No peer can vote on the old node any longer, and most members do not even watch it."""
+    seed, absent, old = cluster.nodes[0], cluster.nodes[1], cluster.nodes[index]
+    await absent.disable_gossip()
+    await cluster.kill(old)
+    await cluster.wait_for_view(old, "down", by=[seed])
+    await cluster.start_node(replace=old.endpoint)
+    await asyncio.sleep(10)
+    await absent.enable_gossip()
+    await cluster.wait_for_view(old, "missing", within_seconds=30)
+    await cluster.converged()
+
+
+@cluster_of(3)
+async def test_replaced_node_is_dropped_although_its_successor_no_longer_names_it(cluster: Members) -> None:
+    seed, absent, old = cluster.nodes
+    await cluster.crash(old)
+    await absent.disable_gossip()
+    new = await cluster.start_node(replace=old.endpoint)
+    await cluster.wait_for_view(old, "missing", by=[seed])
+    await cluster.stop(new)
+    cluster.split([seed], [absent, new])
+    await absent.enable_gossip()
+    await cluster.restart(new, replace=None, seeds=(absent.endpoint,))
+    cluster.network.heal_all()
+    await cluster.wait_for_view(old, "missing", within_seconds=60)
+
+
+@cluster_of(3)
+async def test_member_that_replies_stays_alive_although_a_peer_has_dropped_it(cluster: Members) -> None:
+    seed, witness, old = cluster.nodes
+    cluster.split([seed], [witness, old])
+    for member in (witness, old):
+        cluster.network.cut(member.endpoint, "10.0.0.9:7000")
+    await cluster.wait_for_view(old, "down", by=[seed])
+    new = await cluster.start_node("10.0.0.9:7000", replace=old.endpoint)
+    await cluster.wait_for_view(old, "missing", by=[seed])
+    cluster.network.heal_all()
+    cluster.split([seed, new], [old])
+    await cluster.assert_view_stays(old, "alive", by=[witness], seconds=90)
+    await cluster.heal()
