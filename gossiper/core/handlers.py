@@ -57,6 +57,7 @@ from gossiper.core.messages import (
     WatchRequest,
 )
 from gossiper.core.protocol import check_peer, find_reply_failure
+from gossiper.core.quarantine import PLACEHOLDER_HEARTBEAT
 from gossiper.core.state import ClusterState
 from gossiper.errors import PeerProtocolError
 from gossiper.limits import HEALTH_SCORE_MAX
@@ -293,6 +294,11 @@ class MessageHandlers:
     def _suits_any_receiver(self, member: Member, request: Request) -> bool:
         # A foreign node learns nothing from a checksum, and rejects what follows. That saves a third of the bytes.
         if isinstance(request, GossipDigestSyn) and not request.buckets.indexes and member.liveness is Liveness.ALIVE:
+            return True
+        # The notice of a conflict is for whichever run has the address now, and the table may hold the other one.
+        if isinstance(request, GossipDigestAck2) and all(
+            state.heartbeat == PLACEHOLDER_HEARTBEAT for state in request.states
+        ):
             return True
         # The table may still hold the previous node at a newcomer's address.
         if isinstance(request, Rumour) and not request.states and member.endpoint in self._rumours.newcomers:

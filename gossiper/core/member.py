@@ -76,6 +76,7 @@ class Member:
     address_hash: int = 0
     """The 128-bit hash of the endpoint, which determines its bucket and its positions on the rings."""
     checksum: int = 0
+    values_checksum: int = 0
     status: str = ""
     expire_ms: float = math.inf
     """The Unix time in milliseconds at which a member that has left or was removed is forgotten."""
@@ -172,7 +173,9 @@ class Member:
     def build_digest(self) -> GossipDigest:
         """Return the digest. It omits the heartbeat of a member that monitors watch, or that has stopped."""
         heartbeat = 0 if self.is_admitted or self.is_stopped else self.heartbeat
-        return GossipDigest(self.endpoint, self.generation, self.states_version, self.verdict, heartbeat)
+        return GossipDigest(
+            self.endpoint, self.generation, self.states_version, self.verdict, heartbeat, self.values_checksum
+        )
 
     def build_state(self, from_version: int = 0) -> EndpointState:
         """Return the values that are newer than ``from_version``, sorted by version and key.

@@ -23,7 +23,7 @@ request                  meaning                                                
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple, NoReturn, TypeVar
 
@@ -119,6 +119,8 @@ class GossipDigest(NamedTuple):
     verdict: int = 0
     heartbeat: int = 0
     """The latest heartbeat, or 0 if the endpoint is admitted or has stopped."""
+    values_checksum: int = 0
+    """The checksum of the values at ``states_version``, or 0 if they are not to be compared."""
 
 
 class Buckets(NamedTuple):
@@ -234,10 +236,8 @@ class GossipDigestSyn:
     heartbeats: HeartbeatColumn | None = None
     receiver: str = ""
     """The host id of the intended receiver. Any other node rejects the message. An empty string matches any node."""
-    local_version: int = 0
-    """The version of the sender's own state."""
-    local_checksum: int = 0
-    """The checksum of the sender's own values at ``local_version``."""
+    local_version: int = field(default=0, compare=False)
+    """The version of the sender's own state, which it needs to interpret the ACK. It is not sent on the wire."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -149,7 +149,7 @@ class SavedPeers:
 
 
 def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
-    """Build the state that notifies a node that its generations up to ``generation`` are quarantined."""
+    """Build the state that notifies a node that its generations up to ``generation`` are rejected."""
     return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
 
 

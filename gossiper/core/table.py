@@ -4,6 +4,8 @@ The checksum of a member is a hash of its digest. The table keeps the XOR of tho
 nodes can compare their views without visiting the members. A checksum must cover only what converges:
 
 * An endpoint of which only the address is known is not gossiped, and has no checksum.
+* Tombstones are not covered, because the nodes purge them at different times. Neither are the values of a member that
+  has left or was removed, because a node that restarts keeps only some of them.
 * The heartbeat of an admitted member changes every interval and concerns only its monitors, so it is not covered.
 * The heartbeat of any other member is covered. It converges if that member is dead, which dates its end for all nodes.
   If it is running although nobody reaches it, the heartbeat is the only way for all nodes to learn that.
@@ -18,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest, xxh32_intdigest
 
 from gossiper.core.application_states import ApplicationState, parse_expiry_ms, parse_status
 from gossiper.core.events import EndpointView, Event
@@ -27,7 +29,7 @@ from gossiper.core.messages import Buckets, VersionedValue
 from gossiper.core.versions import Now
 from gossiper.limits import BUCKETS_MAX, GENERATION_AHEAD_SECONDS_MAX
 
-_DIGEST_NUMBERS: Final = struct.Struct("<4Q")
+_DIGEST_NUMBERS: Final = struct.Struct("<5Q")
 
 
 class EndpointTable:
@@ -128,6 +130,7 @@ class EndpointTable:
         if status != old_status:
             member.status = parse_status(status)
             member.expire_ms = parse_expiry_ms(status or "", self.now.wall) if member.is_gone else math.inf
+        member.values_checksum = 0 if member.is_gone else _hash_values(values)
         if any(value.expires_at_ms for value in values.values()):
             self.expiring[member] = None
         else:
@@ -153,8 +156,10 @@ class EndpointTable:
     def _update_checksum(self, member: Member) -> None:
         if not member.generation:
             return
-        _, generation, version, verdict, heartbeat = member.build_digest()
-        numbers = _DIGEST_NUMBERS.pack(generation, version, verdict, heartbeat if self.has_verdicts else 0)
+        _, generation, version, verdict, heartbeat, values_checksum = member.build_digest()
+        numbers = _DIGEST_NUMBERS.pack(
+            generation, version, verdict, heartbeat if self.has_verdicts else 0, values_checksum
+        )
         self._set_checksum(member, xxh3_64_intdigest(numbers + member.endpoint.encode()))
 
     def _set_checksum(self, member: Member, checksum: int) -> None:
@@ -176,3 +181,11 @@ class EndpointTable:
             for finest_index in range(index, BUCKETS_MAX, buckets.total):
                 members += self._buckets.get(finest_index, ())
         return [member for member in members if member.generation]
+
+
+def _hash_values(values: dict[str, VersionedValue]) -> int:
+    checksum = 0
+    for key, value in values.items():
+        if not value.deleted:
+            checksum ^= xxh32_intdigest(f"{key} {value.expires_at_ms} {value.value}".encode())
+    return checksum

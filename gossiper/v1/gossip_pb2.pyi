@@ -96,6 +96,7 @@ class GossipDigest(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     STATES_VERSION_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
+    VALUES_CHECKSUM_FIELD_NUMBER: _builtins.int
     endpoint: _builtins.str
     generation: _builtins.int
     heartbeat: _builtins.int
@@ -103,6 +104,10 @@ class GossipDigest(_message.Message):
     states_version: _builtins.int
     """The node has all application states up to and including this version."""
     verdict: _builtins.int
+    values_checksum: _builtins.int
+    """The XOR of the xxh32 of "<key> <expires_at_ms> <value>" for each value that is not deleted. It is 0, and not
+    compared, if the endpoint has left or was removed, or if the sender computes no checksums.
+    """
     def __init__(
         self,
         *,
@@ -111,10 +116,11 @@ class GossipDigest(_message.Message):
         heartbeat: _builtins.int = ...,
         states_version: _builtins.int = ...,
         verdict: _builtins.int = ...,
+        values_checksum: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "heartbeat", b"heartbeat", "states_version", b"states_version", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "generation", b"generation", "heartbeat", b"heartbeat", "states_version", b"states_version", "values_checksum", b"values_checksum", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -124,10 +130,10 @@ Global___GossipDigest: _TypeAlias = GossipDigest  # noqa: Y015
 class GossipDigestSyn(_message.Message):
     """The first message of an exchange. It lists no bucket at first, and is sent again for the buckets that differ.
 
-    The checksum of an endpoint is the xxh3_64 of its generation, states_version, verdict and heartbeat, as in its digest
-    and as little-endian uint64, followed by the endpoint. With gossips_heartbeats, 0 stands in for the heartbeat. The
-    checksum of a table or a bucket is the XOR of those of its endpoints. The bucket of an endpoint is its xxh3_128 modulo
-    the number of buckets. A client that does not compute checksums can list the whole table as bucket 0 of 1.
+    The checksum of an endpoint is the xxh3_64 of its generation, states_version, verdict, heartbeat and values_checksum,
+    as in its digest and as little-endian uint64, followed by the endpoint. With gossips_heartbeats, 0 stands in for the
+    heartbeat. The checksum of a table or a bucket is the XOR of those of its endpoints. The bucket of an endpoint is its
+    xxh3_128 modulo the number of buckets. A client that computes no checksums can list the whole table as bucket 0 of 1.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -140,8 +146,6 @@ class GossipDigestSyn(_message.Message):
     BUCKET_COUNT_FIELD_NUMBER: _builtins.int
     BUCKETS_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
-    LOCAL_VERSION_FIELD_NUMBER: _builtins.int
-    LOCAL_CHECKSUM_FIELD_NUMBER: _builtins.int
     as_of_ms: _builtins.int
     """The sender's wall clock in Unix milliseconds."""
     checksum: _builtins.int
@@ -149,12 +153,6 @@ class GossipDigestSyn(_message.Message):
     receiver: _builtins.str
     bucket_count: _builtins.int
     """The number of buckets, which is a power of two up to 256, and the listed ones in ascending order. 0 means 1."""
-    local_version: _builtins.int
-    """The states_version of the sender's own state, and the checksum of its values: the XOR of the xxh32 of
-    "<key> <expires_at_ms> <value>" for each value that is not deleted. A receiver that holds other values at the same
-    generation and version rejects that generation. A sender may omit both fields.
-    """
-    local_checksum: _builtins.int
     @_builtins.property
     def sender(self) -> Global___Sender: ...
     @_builtins.property
@@ -176,12 +174,10 @@ class GossipDigestSyn(_message.Message):
         bucket_count: _builtins.int = ...,
         buckets: _abc.Iterable[_builtins.int] | None = ...,
         heartbeats: Global___HeartbeatColumn | None = ...,
-        local_version: _builtins.int = ...,
-        local_checksum: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeats", b"heartbeats", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_count", b"bucket_count", "buckets", b"buckets", "checksum", b"checksum", "digests", b"digests", "heartbeats", b"heartbeats", "local_checksum", b"local_checksum", "local_version", b"local_version", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_of_ms", b"as_of_ms", "bucket_count", b"bucket_count", "buckets", b"buckets", "checksum", b"checksum", "digests", b"digests", "heartbeats", b"heartbeats", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -132,8 +132,6 @@ def _encode_exchange_message(message: GossipDigestSyn | GossipDigestAck | Gossip
                 checksum=message.checksum,
                 receiver=message.receiver,
                 heartbeats=_encode_column(message.heartbeats),
-                local_version=message.local_version,
-                local_checksum=message.local_checksum,
             )
             if message.buckets.indexes:
                 syn.bucket_count = message.buckets.total
@@ -212,9 +210,16 @@ def _encode_column(column: HeartbeatColumn | None) -> gossip_pb2.HeartbeatColumn
 def _add_digests(
     wire: RepeatedCompositeFieldContainer[gossip_pb2.GossipDigest], digests: Sequence[GossipDigest]
 ) -> None:
-    for endpoint, generation, version, verdict, heartbeat in digests:
+    for endpoint, generation, version, verdict, heartbeat, values_checksum in digests:
         # Constructing the digest in place is twice as fast as creating it and then appending it.
-        wire.add(endpoint=endpoint, generation=generation, heartbeat=heartbeat, states_version=version, verdict=verdict)
+        wire.add(
+            endpoint=endpoint,
+            generation=generation,
+            heartbeat=heartbeat,
+            states_version=version,
+            verdict=verdict,
+            values_checksum=values_checksum,
+        )
 
 
 @lru_cache(maxsize=limits.ENDPOINTS_MAX)
@@ -289,15 +294,7 @@ def decode_syn(data: bytes) -> GossipDigestSyn:
         reject("invalid_field", "a SYN with digests must list the buckets that they cover")
     as_of_ms = check_number("as_of_ms", wire.as_of_ms)
     return GossipDigestSyn(
-        sender,
-        as_of_ms,
-        wire.checksum,
-        buckets,
-        digests,
-        _decode_column(wire),
-        _decode_receiver(wire),
-        check_number("local_version", wire.local_version),
-        wire.local_checksum,
+        sender, as_of_ms, wire.checksum, buckets, digests, _decode_column(wire), _decode_receiver(wire)
     )
 
 
@@ -549,6 +546,7 @@ def _decode_digest(endpoint: str, wire: gossip_pb2.GossipDigest) -> GossipDigest
         check_number("states_version", wire.states_version),
         check_number("verdict", wire.verdict),
         check_number("heartbeat", wire.heartbeat, "invalid_heartbeat"),
+        wire.values_checksum,
     )
 
 

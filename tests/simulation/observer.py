@@ -26,6 +26,7 @@ from gossiper.core.effects import (
     RemoveRequested,
     ReplyReceived,
     RequestReceived,
+    Send,
     SendFailed,
     SendReply,
     WatchEnded,
@@ -33,7 +34,7 @@ from gossiper.core.effects import (
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointForgotten, EndpointReplaced, Event
 from gossiper.core.member import Member
-from gossiper.core.messages import GossipDigestAck, Reply, Sender, VersionedValue
+from gossiper.core.messages import GossipDigestAck2, VersionedValue
 from gossiper.core.versions import Now, tick_of
 from gossiper.errors import CONNECTION_REFUSED, GossipError
 from gossiper.limits import ENDPOINTS_MAX, STATES_PER_ENDPOINT_MAX
@@ -156,8 +157,9 @@ class Observer:
         for effect in effects:
             if isinstance(effect, Published):
                 values_by_version.setdefault(effect.version, {}).update(self._publishes.pop(effect.ticket).values)
-            elif isinstance(effect, SendReply) and isinstance(event, RequestReceived):
-                self._check_rejection(event.request.sender, effect.reply)
+            elif isinstance(effect, Send) and isinstance(effect.request, GossipDigestAck2):
+                if any(not state.heartbeat for state in effect.request.states):
+                    raise Violation("false_conflict", f"{self._name} rejected the generation of {effect.peer}")
             elif isinstance(effect, Count):
                 is_rejection = effect.name == "gossiper_refused_entries_total"
                 if is_rejection and effect.label not in EXPECTED_ENTRY_REJECTIONS:
@@ -166,15 +168,6 @@ class Observer:
                     )
         for version, values in values_by_version.items():
             self._check_published(version, values)
-
-    def _check_rejection(self, sender: Sender, reply: Reply) -> None:
-        """Check that a running peer is not made to start a new generation although its copy here is correct."""
-        if not isinstance(reply, GossipDigestAck) or not sender.generation:
-            return
-        if self.engine.state.quarantine.is_rejected(sender.endpoint, sender.generation, self._table.now.monotonic):
-            return
-        if any(state.endpoint == sender.endpoint and not state.heartbeat for state in reply.states):
-            raise Violation("valid_generation_rejected", f"{self._name} rejected the generation of {sender.endpoint}")
 
     def _check_published(self, version: int, values: Mapping[str, str | None]) -> None:
         """Check that the local state holds the ``values`` that were reported as published at ``version``."""

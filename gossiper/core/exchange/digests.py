@@ -17,6 +17,7 @@ digest                                         action
 unknown endpoint, or higher generation         request the full state, unless it is quarantined
 generation that is quarantined for good        report it as dropped
 same generation, higher version or verdict     request the values newer than the local version
+same generation and version, other values      make the owner start a new generation
 same generation, higher heartbeat              apply the heartbeat
 same generation, anything lower                send the values newer than the digest's version
 lower generation, or missing from its bucket   send the full state
@@ -32,8 +33,6 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from random import Random
 from typing import Final
-
-from xxhash import xxh32_intdigest
 
 from gossiper.core.detection.base import FailureDetection
 from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
@@ -69,6 +68,7 @@ class _Differences:
     to_send: list[tuple[Member, int]] = field(default_factory=list)
     """The states to send, each with the version that the peer has."""
     dropped: list[GossipDigest] = field(default_factory=list)
+    conflicts: list[Member] = field(default_factory=list)
     newer_heartbeats: list[tuple[Member, int]] = field(default_factory=list)
     has_updates: bool = False
     """Whether more than heartbeats differ."""
@@ -93,7 +93,6 @@ class DigestExchange:
             tuple([member.build_digest() for member in table.list_gossiped(buckets)]),
             self._detection.pack_heartbeats(buckets, as_of_ms),
             local_version=table.local.states_version,
-            local_checksum=_hash_values(table.local),
         )
 
     # -- the responder -----------------------------------------------------------------------------------------------
@@ -113,8 +112,6 @@ class DigestExchange:
         if syn.buckets.indexes:
             return self._reply_to_digests(syn, ack, peer)
         if syn.checksum == table.checksum:
-            if self._rejects_generation(syn, peer):
-                ack = replace(ack, states=self._build_rejection(syn.sender.endpoint, syn.sender.generation, ()))
             state.record_peer_knowledge(peer, table.local.generation, table.local.states_version)
         else:
             ack = replace(ack, bucket_checksums=table.get_bucket_checksums(_choose_bucket_count(len(table))))
@@ -131,7 +128,7 @@ class DigestExchange:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
         states = self._select_states(differences.to_send)
         deferred_count = len(differences.to_send) - len(states)
-        if self._rejects_generation(syn, peer):
+        if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
             states += self._build_rejection(sender.endpoint, sender.generation, states)
         ack = replace(
             ack,
@@ -141,7 +138,8 @@ class DigestExchange:
             dropped=tuple(differences.dropped),
         )
         warnings = _report_future_generations(differences.future_count, len(syn.digests))
-        return [SendReply(ack), *_count_deferred_states(deferred_count), *warnings], differences.has_updates
+        notices = self._report_conflict(differences.conflicts)
+        return [SendReply(ack), *_count_deferred_states(deferred_count), *warnings, *notices], differences.has_updates
 
     def _reply_to_newcomer(self, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
         """Reply to a node that is starting. It has no state to offer, and needs every record of its earlier runs."""
@@ -165,20 +163,22 @@ class DigestExchange:
             *_count_deferred_states(deferred_count),
         ]
 
-    def _rejects_generation(self, syn: GossipDigestSyn, peer: Member | None) -> bool:
-        """Return True if the sender's generation is quarantined, or ``peer`` holds values that it never published."""
-        if self._state.quarantine.is_rejected(syn.sender.endpoint, syn.sender.generation, self._table.now.monotonic):
-            return True
-        # Of a member that is gone, a restart keeps only some values.
-        if peer is None or peer.is_gone or peer.states_version != syn.local_version:
-            return False
-        # A node that has lost its disk may repeat a generation. The digests of its two runs would look equal forever.
-        return _hash_values(peer) != syn.local_checksum
+    def _report_conflict(self, conflicts: list[Member]) -> list[Effect]:
+        """Make the owner of one of ``conflicts`` start a new generation, which replaces all copies of its state."""
+        if not conflicts:
+            return []
+        # One SYN must not cause many calls, and an owner that is dead must not starve the others.
+        owner = self._rng.choice(conflicts)
+        if owner is self._table.local:
+            self._state.needs_new_generation = True
+            return []
+        notice = build_rejection_state(owner.endpoint, owner.generation, owner.interval_ms)
+        return [Send(owner.endpoint, GossipDigestAck2(self._state.sender, (notice,)))]
 
     def _build_rejection(
         self, endpoint: str, generation: int, states: tuple[EndpointState, ...]
     ) -> tuple[EndpointState, ...]:
-        """Return the notice that makes a node start a new generation, unless ``states`` has a later one."""
+        """Return the notice that makes a quarantined node start a new generation, unless ``states`` has a later one."""
         if any(state.endpoint == endpoint for state in states):
             return ()
         return (build_rejection_state(endpoint, generation, self._table.local.interval_ms),)
@@ -285,6 +285,8 @@ def _compare_counters(member: Member, digest: GossipDigest, differences: _Differ
     local = member.build_digest()
     if digest == local:
         return
+    if _is_conflicting(member, digest):
+        differences.conflicts.append(member)
     # The digest of an admitted member omits the heartbeat, although its watcher knows a later one than its convictor.
     hides_heartbeat = digest.verdict % 2 == 1 and local.heartbeat > 0
     if digest.states_version > local.states_version or digest.verdict > local.verdict or hides_heartbeat:
@@ -297,13 +299,13 @@ def _compare_counters(member: Member, digest: GossipDigest, differences: _Differ
     differences.has_updates |= is_outdated
 
 
-def _hash_values(member: Member) -> int:
-    """Return a checksum of a member's values. It omits tombstones, which the nodes purge at different times."""
-    checksum = 0
-    for key, value in member.values.items():
-        if not value.deleted:
-            checksum ^= xxh32_intdigest(f"{key} {value.expires_at_ms} {value.value}".encode())
-    return checksum
+def _is_conflicting(member: Member, digest: GossipDigest) -> bool:
+    """Return True if no single run can have published both states. A node without a disk may repeat a generation."""
+    if not (member.values_checksum and digest.values_checksum):
+        return False
+    if digest.states_version == member.states_version:
+        return digest.values_checksum != member.values_checksum
+    return member.is_stopped and digest.states_version > member.states_version
 
 
 def _choose_bucket_count(member_count: int) -> int:

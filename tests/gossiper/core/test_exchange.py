@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted_peers import list_peers
 from state_driver import GENERATION, HEARTBEAT, LOCAL, START, A, B, StateDriver, build_delta
-from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest, xxh32_intdigest
 
 from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.engine import EngineConfig, GossipEngine
@@ -70,7 +70,12 @@ def compute_checksums(table: EndpointTable, mode: str, count: int) -> tuple[int,
     for state in (member.build_state() for member in table if member.generation):
         is_final = (state.get("STATUS") or "").startswith(FINAL_STATUSES)
         heartbeat = 0 if mode == "heartbeats" or state.verdict % 2 or is_final else state.heartbeat
-        numbers = (state.generation, state.states_version, state.verdict, heartbeat)
+        is_gone = (state.get("STATUS") or "").startswith(("LEFT", "removed"))
+        values_checksum = 0
+        for key, value in state.values:
+            if not (is_gone or value.deleted):
+                values_checksum ^= xxh32_intdigest(f"{key} {value.expires_at_ms} {value.value}".encode())
+        numbers = (state.generation, state.states_version, state.verdict, heartbeat, values_checksum)
         data = b"".join(number.to_bytes(8, "little") for number in numbers) + state.endpoint.encode()
         checksums[xxh3_128_intdigest(state.endpoint.encode()) % count] ^= xxh3_64_intdigest(data)
     return tuple(checksums)

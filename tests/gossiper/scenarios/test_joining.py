@@ -220,16 +220,20 @@ async def test_new_node_can_reuse_former_address_of_member(cluster: Members, sce
 
 @pytest.mark.parametrize("detection", ["monitors", "heartbeats"])
 @pytest.mark.parametrize("host_id", [None, str(uuid.UUID(int=5))])
+@pytest.mark.parametrize(
+    ("size", "is_graceful"), [(2, False), (2, True), pytest.param(20, False, marks=pytest.mark.slow)]
+)
 @cluster_of(0)
 async def test_two_runs_that_chose_the_same_generation_are_told_apart(
-    cluster: Members, detection: str, host_id: str | None
+    cluster: Members, detection: str, host_id: str | None, size: int, is_graceful: bool
 ) -> None:
     """Without a disk and with a slow clock, a node counts on from what its seed knows, which may miss the last run."""
-    a, b = [await cluster.start_node(failure_detection=detection) for _ in range(2)]
+    *others, a = [await cluster.start_node(failure_detection=detection) for _ in range(size)]
+    b, endpoint = others[0], "10.0.0.99:7000"
 
     async def start(seed: AsyncGossiper, run: str) -> AsyncGossiper:
         return await cluster.start_node(
-            NEW_ENDPOINT,
+            endpoint,
             data_dir=None,
             host_id=host_id,
             seeds=(seed.endpoint,),
@@ -240,20 +244,22 @@ async def test_two_runs_that_chose_the_same_generation_are_told_apart(
     first = await start(a, "first")
     await cluster.converged()
     await cluster.kill(first)
-    cluster.clocks[NEW_ENDPOINT].jump_wall(-600)
-    cluster.split([a, first], [b])
+    cluster.clocks[endpoint].jump_wall(-600)
+    cluster.split([a, first], others)
     second = await start(a, "second")
     generation = second.generation
     await asyncio.sleep(0.1)
-    await cluster.kill(second)
+    await (cluster.stop(second) if is_graceful else cluster.kill(second))
     cluster.network.heal_all()
-    cluster.split([a], [b, second])
+    cluster.split([a], [*others, second])
     third = await start(b, "third")
     assert third.generation == generation
     await asyncio.sleep(30)
+    if is_graceful:
+        await third.publish({"after": "the final version of the second run"})
     cluster.network.heal_all()
     await asyncio.sleep(120)
-    views = [view for node in (a, b) for view in node.members() if view.endpoint == NEW_ENDPOINT]
+    views = [view for node in (a, b) for view in node.members() if view.endpoint == endpoint]
     assert [(view.metadata["run"], view.host_id, view.alive) for view in views] == [("third", third.host_id, True)] * 2
 
 

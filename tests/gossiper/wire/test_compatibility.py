@@ -39,7 +39,7 @@ USER_EVENTS = (m.UserEvent(B, "deploy", b"v2", 5, 1),)
 OPINION = m.Opinion(A, m.Liveness.SUSPECT, 6, 8, 1.5, 2.5, monitoring=True, suspecting=True)
 MESSAGES: Final[dict[str, m.Message]] = {
     "syn": m.GossipDigestSyn(SENDER, AS_OF_MS, 2**64 - 2),
-    "syn.local": m.GossipDigestSyn(SENDER, AS_OF_MS, 7, local_version=130, local_checksum=2**32 - 2),
+    "syn.values": m.GossipDigestSyn(SENDER, AS_OF_MS, 7, m.ALL_BUCKETS, (m.GossipDigest(C, 6, 16, 1, 0, 2**32 - 2),)),
     "syn.digests": m.GossipDigestSyn(HEARTBEATS_SENDER, AS_OF_MS, 7, m.Buckets(8, (2, 5)), DIGESTS, COLUMN, "b"),
     "ack": m.GossipDigestAck(SENDER, AS_OF_MS, (1, 2**64 - 2)),
     "ack.dropped": m.GossipDigestAck(SENDER, AS_OF_MS, dropped=(m.GossipDigest(C, 6),)),
