@@ -301,7 +301,7 @@ def _compare_counters(member: Member, digest: GossipDigest, differences: _Differ
 
 def _is_conflicting(member: Member, digest: GossipDigest) -> bool:
     """Return True if no single run can have published both states. A node without a disk may repeat a generation."""
-    if not (member.values_checksum and digest.values_checksum):
+    if not (member.generation and member.values_checksum and digest.values_checksum):
         return False
     if digest.states_version == member.states_version:
         return digest.values_checksum != member.values_checksum

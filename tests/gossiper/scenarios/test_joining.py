@@ -243,7 +243,7 @@ async def test_two_runs_that_chose_the_same_generation_are_told_apart(
 
     first = await start(a, "first")
     await cluster.converged()
-    await cluster.kill(first)
+    await cluster.crash(first)
     cluster.clocks[endpoint].jump_wall(-600)
     cluster.split([a, first], others)
     second = await start(a, "second")
