@@ -296,9 +296,7 @@ class MessageHandlers:
         if isinstance(request, GossipDigestSyn) and not request.buckets.indexes and member.liveness is Liveness.ALIVE:
             return True
         # The notice of a conflict is for whichever run has the address now, and the table may hold the other one.
-        if isinstance(request, GossipDigestAck2) and all(
-            state.heartbeat == PLACEHOLDER_HEARTBEAT for state in request.states
-        ):
+        if _is_conflict_notice(request):
             return True
         # The table may still hold the previous node at a newcomer's address.
         if isinstance(request, Rumour) and not request.states and member.endpoint in self._rumours.newcomers:
@@ -315,6 +313,12 @@ class MessageHandlers:
         return peer in self._schedule.seeds and all(
             seed is None or seed.liveness is Liveness.DOWN for seed in other_seeds
         )
+
+
+def _is_conflict_notice(request: Request) -> bool:
+    if not isinstance(request, GossipDigestAck2) or len(request.states) != 1:
+        return False
+    return request.states[0].heartbeat == PLACEHOLDER_HEARTBEAT
 
 
 def _is_small(request: Request) -> bool:

@@ -434,7 +434,8 @@ class ClusterState:
             return
         # The wait lets a successor arrive, so that listeners learn of a replacement and not of a disappearance.
         silent_since = max(member.known_since, member.down_at, member.running_at)
-        if self.now.monotonic - silent_since > GUEST_SILENCE_INTERVALS * self.table.local.interval_seconds:
+        interval_seconds = max(member.interval_seconds, self.table.local.interval_seconds)
+        if self.now.monotonic - silent_since > GUEST_SILENCE_INTERVALS * interval_seconds:
             self._forget(member, "silent", FOREVER)
 
     def _should_forget(self, member: Member) -> bool:

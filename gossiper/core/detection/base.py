@@ -78,7 +78,7 @@ class FailureDetection(ABC):
         return []
 
     def verify_drop(self, member: Member) -> None:  # noqa: B027 - a default
-        """Check a live member that a peer has dropped, and mark it down if it does not reply."""
+        """Check a live member that a peer has dropped, unless this node judges every member by itself anyway."""
 
     def stop(self) -> list[Effect]:
         """Return the effects that end all observation, because gossip stops."""

@@ -340,11 +340,9 @@ class Monitors(FailureDetection):
                 self._wake_investigator()
 
     def verify_drop(self, member: Member) -> None:
-        """Convict a member on this node's own vote, because peers that have dropped it would never add theirs."""
-        if member.state is LivenessState.SUSPECT:
-            self._state.peers.apply(member, Trigger.CONVICTION, (self._state.endpoint,))
-        else:
-            self._investigator.coordinate(member, self._state.now.monotonic)
+        """Investigate a member without waiting for votes, which the peers that have dropped it would never send."""
+        self._investigator.coordinate(member, self._state.now.monotonic)
+        self._investigations[member].is_dropped = True
 
     # -- reports -----------------------------------------------------------------------------------------------------
 
