@@ -111,7 +111,7 @@ BUCKETS = BUCKET_COUNTS.flatmap(
 )
 BUCKET_CHECKSUMS = st.sampled_from([0, 1, 4]).flatmap(lambda count: st.tuples(*[CHECKSUMS] * count))
 DIGESTS = st.lists(
-    st.builds(GossipDigest, ENDPOINTS, INTEGERS, INTEGERS, INTEGERS, INTEGERS),
+    st.builds(GossipDigest, ENDPOINTS, INTEGERS, INTEGERS, INTEGERS, INTEGERS, st.integers(0, 2**32 - 1)),
     max_size=6,
     unique_by=lambda digest: digest.endpoint,
 ).map(tuple)
@@ -189,7 +189,16 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(GossipDigestSyn, SENDERS, INTEGERS, CHECKSUMS, st.just(NO_BUCKETS), st.just(()), COLUMNS),
     st.builds(GossipDigestSyn, SENDERS, INTEGERS, CHECKSUMS, BUCKETS, DIGESTS, COLUMNS, STRINGS),
     st.builds(
-        GossipDigestAck, SENDERS, INTEGERS, BUCKET_CHECKSUMS, DIGESTS, states_tuples(), PORTS, COLUMNS, HEALTH_SCORES
+        GossipDigestAck,
+        SENDERS,
+        INTEGERS,
+        BUCKET_CHECKSUMS,
+        DIGESTS,
+        states_tuples(),
+        PORTS,
+        COLUMNS,
+        HEALTH_SCORES,
+        DIGESTS,
     ),
     st.builds(GossipDigestAck2, SENDERS, states_tuples(), receiver=st.text(max_size=40)),
     st.builds(
