@@ -1,7 +1,8 @@
 """The phases of a run with ``--overload``, in which members are starved of CPU and no other fault occurs.
 
 Every message costs CPU time on a machine that all members share (see ``process.Cpu``). Late heartbeats can then cause
-probes, which make more heartbeats late. No member may be convicted, and the message rate must return to its idle level.
+probes, which make more heartbeats late. No member may be convicted before the longest timeout has passed without a
+reply from it, and the message rate must return to its idle level.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _LOAD_RANGE: Final = (0.3, 3.0)
 #: The limit of that share if other members keep their speed. A member needs the rest to answer the probes of its
 #: monitors. Otherwise its backlog grows until they cannot distinguish it from a dead host.
 _MEMBER_LOAD_MAX: Final = 0.7
+#: Overload extends the timeout of just over four seconds at most five times, so that dead hosts are still detected.
+_SILENCE_SECONDS_MAX: Final = 21.0
 #: The time after the start at which the cluster is idle, and the time over which a message rate is measured.
 _SETTLE_SECONDS: Final = 15.0
 _RATE_SECONDS: Final = 10.0
@@ -35,8 +38,9 @@ async def run_overload_phases(world: World) -> None:
     """Run all phases on a world whose machines have been started."""
     rng, machines = world.create_rng("overload"), world.machines
     await asyncio.sleep(_SETTLE_SECONDS)
+    silent_endpoints: set[str] = set()
     for machine in machines:
-        _forbid_convictions(world, machine)
+        _forbid_convictions(world, machine, silent_endpoints)
     idle_rate = await _measure_rate(world, _RATE_SECONDS)
 
     cpu = Cpu(cores=2.0)
@@ -68,19 +72,31 @@ async def run_overload_phases(world: World) -> None:
     world.network.processes = {}
 
 
-def _forbid_convictions(world: World, machine: Machine) -> None:
-    """Check that a machine's member considers all members alive, and report any conviction from now on."""
+def _forbid_convictions(world: World, machine: Machine, silent_endpoints: set[str]) -> None:
+    """Check that a machine's member considers all members alive, and report early convictions from now on."""
     member = machine.member
     assert member is not None
     if sum(view.alive for view in member.members()) != len(world.machines):
         raise Violation("core_not_alive", f"{member.endpoint} has not found all members in {_SETTLE_SECONDS:g} s")
 
     def check(event: Event) -> None:
-        if isinstance(event, EndpointDead) and event.reason == "convicted":
+        if not isinstance(event, EndpointDead) or event.reason != "convicted":
+            return
+        if _measure_silence(world, event.endpoint) >= _SILENCE_SECONDS_MAX:
+            silent_endpoints.add(event.endpoint)
+            world.counts["convictions after the longest timeout"] += 1
+        elif event.endpoint not in silent_endpoints:  # A conviction may still be spreading when the member replies.
             detail = f"{member.endpoint} convicted {event.endpoint} with the votes of {event.observers}"
             world.report(Violation("healthy_member_convicted", detail))
 
     member.on_event(check)
+
+
+def _measure_silence(world: World, endpoint: str) -> float:
+    """Return the seconds since any member last got a heartbeat, a probe reply or an ACK from ``endpoint``."""
+    members = [machine.member for machine in world.machines if machine.endpoint != endpoint]
+    copies = [member._runner.engine.state.table.get(endpoint) for member in members if member is not None]
+    return asyncio.get_running_loop().time() - max(copy.replied_at for copy in copies if copy is not None)
 
 
 async def _measure_rate(world: World, seconds: float) -> float:
