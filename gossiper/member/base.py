@@ -133,7 +133,7 @@ class GossiperBase:
 
     @property
     def generation(self) -> int:
-        """The generation number of the current run, which is greater than that of any earlier run."""
+        """The generation of the current run, which exceeds any that its disk or its seeds knew at the start."""
         return self._runner.engine.generation
 
     @property
