@@ -382,6 +382,25 @@ async def test_seed_that_lost_its_files_rejoins(cluster: Members, seeds: tuple[s
     await cluster.converged(timeout_seconds=20)
 
 
+@cluster_of(0)
+async def test_seed_that_lost_its_files_is_reported_until_it_lists_the_other_seeds(
+    cluster: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its former peers cannot tell it from the first node of another cluster, and a merge cannot be undone."""
+    seed = await cluster.start_node(seeds=(A,), data_dir=None, host_id=None)
+    others = [await cluster.start_node(seeds=(A, B)) for _ in range(2)]
+    await cluster.converged()
+    await asyncio.sleep(1)  # generations have a resolution of one second
+    await cluster.kill(seed)
+    seed = await cluster.start_node(A, seeds=(A,), data_dir=None, host_id=None)
+    await asyncio.sleep(60)
+    assert [member.endpoint for member in seed.members()] == [A]
+    assert count_log_records(caplog, "the address of a dead member, does not belong to this cluster") == len(others)
+    await cluster.kill(seed)
+    await cluster.start_node(A, seeds=(A, B), data_dir=None, host_id=None)
+    await cluster.converged()
+
+
 @cluster_of(3, interval_seconds=60)
 async def test_node_joining_slow_cluster_is_not_reported_as_merge(
     cluster: Members, caplog: pytest.LogCaptureFixture
