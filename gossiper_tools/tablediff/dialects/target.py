@@ -246,6 +246,10 @@ class Target(ABC):
     def make_encoder(self, field: Field) -> Converter:
         """Return a function that converts a value to a parameter, or raises ``ValueError`` with the reason."""
 
+    def check_parameter(self, field: Field, parameter: Any) -> None:
+        """Raise ``ValueError`` with the reason if the column would change an encoded value that fits its capacity."""
+        del field, parameter
+
     @abstractmethod
     def render_literal(self, parameter: Any) -> str:
         """Return a parameter as an SQL literal on one line, whose meaning does not depend on session settings."""
@@ -284,10 +288,12 @@ class Target(ABC):
                 )
             try:
                 capacity.check(field, value)
-                return encode(value)
+                parameter = encode(value)
+                self.check_parameter(field, parameter)
             except (ArithmeticError, RecursionError, ValueError) as error:
                 reason = "it is not valid Unicode" if isinstance(error, UnicodeError) else error
                 raise UnwritableRowsError(f"column {field.name} cannot hold {quote_value(value)}: {reason}") from error
+            return parameter
 
         return encode_or_reject
 

@@ -80,6 +80,8 @@ def _interpret(example: Example, column: Column, side: int, stored: Any) -> Hash
     value = interpret(column.family, column.types[side], stored)
     if example.engines == (SQLITE, SQLITE) and isinstance(stored, str | bytes):
         return value, stored  # No server's type makes two spellings equal.
+    if example.engines == (SQLITE, SQLITE) and isinstance(stored, int | float):
+        return stored  # Python compares an integer with a float exactly, as SQLite does.
     return value
 
 

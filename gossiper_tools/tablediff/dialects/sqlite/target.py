@@ -11,10 +11,10 @@ import re
 import sqlite3
 from collections.abc import Sequence
 from decimal import Decimal
-from functools import partial
 from typing import Any, Final
 
 from gossiper_tools.tablediff.capacity import Capacity
+from gossiper_tools.tablediff.dialects.sqlite.affinity import Affinity, find_affinity, predict_stored_value
 from gossiper_tools.tablediff.dialects.sqlite.database import Sqlite
 from gossiper_tools.tablediff.dialects.target import (
     Action,
@@ -36,6 +36,7 @@ from gossiper_tools.tablediff.values import (
     choose_time_format,
     choose_uuid_format,
     format_number,
+    normalize,
 )
 
 #: A foreign key that names no parent column references the parent's primary key.
@@ -68,6 +69,9 @@ class _SqliteTarget(Target):
         assert isinstance(self.database, Sqlite)  # noqa: S101 - This only narrows the type.
         self._file = self.database
         ((self._encoding,),) = self.database.execute("pragma encoding")
+        ((self._is_strict,),) = self.database.execute(
+            "select strict from pragma_table_list(?)", (self.table.name.name,)
+        )
         self._index_triggers: set[str] = set()
         self._index_triggers = self._find_index_triggers()
         self._suspended_triggers = self._list_suspended_triggers()
@@ -172,8 +176,17 @@ class _SqliteTarget(Target):
                 samples, "hex" if "(32)" in type_ else "bytes" if "blob" in type_ or "(16)" in type_ else "text"
             )
         if field.kind is Kind.NUMBER:
-            return _choose_number_format(type_, samples)
+            return _choose_number_format(find_affinity(type_, is_strict=self._is_strict), samples)
         return choose_time_format(field.kind, samples) if is_temporal else lambda value: value
+
+    def check_parameter(self, field: Field, parameter: Any) -> None:
+        """Reject a value that SQLite would silently convert to a different one, which a script would not notice."""
+        stored = predict_stored_value(parameter, field.column.type, is_strict=self._is_strict)
+        if stored is parameter:
+            return
+        parse = DYNAMIC_PARSERS[field.kind]
+        if normalize(parse(stored), field.kind) != normalize(parse(parameter), field.kind):
+            raise ValueError(f"it would be stored as {stored!r}")
 
     def render_literal(self, parameter: Any) -> str:
         if isinstance(parameter, str):
@@ -221,26 +234,12 @@ def _render_float(value: float) -> str:
     return f"(/* {value!r} */ cast({mantissa} as real){scaling})"
 
 
-def _choose_number_format(type_: str, samples: Sequence[RawValue]) -> Converter:
-    """Return the encoder of numbers for a declared type, by SQLite's rules for the affinity of a column."""
-    if "int" in type_:
-        return partial(_encode_exactly, converted_types=(str,))
-    if any(word in type_ for word in ("char", "clob", "text")):
+def _choose_number_format(affinity: Affinity, samples: Sequence[RawValue]) -> Converter:
+    """Return the encoder of numbers. A column without an affinity gets text if most of its values are text."""
+    is_mostly_text = 2 * sum(isinstance(raw, str) for raw in samples) > len(samples)
+    if affinity is Affinity.TEXT or (affinity is Affinity.NONE and is_mostly_text):
         return _encode_number_as_text
-    if "blob" in type_ or type_ in ("untyped", "any"):
-        is_text = 2 * sum(isinstance(raw, str) for raw in samples) > len(samples)
-        return _encode_number_as_text if is_text else _encode_number
-    if any(word in type_ for word in ("real", "floa", "doub")):
-        return partial(_encode_exactly, converted_types=(str, int))
-    return partial(_encode_exactly, converted_types=(str,))
-
-
-def _encode_exactly(value: Any, converted_types: tuple[type, ...]) -> int | float | str:
-    """Encode a number for a column that turns ``converted_types`` into floats. A script would not notice rounding."""
-    number = _encode_number(value)
-    if isinstance(number, converted_types) and format_number(float(value)) != format_number(value):
-        raise ValueError(f"it would be rounded to {float(value)!r}")
-    return number
+    return _encode_number
 
 
 def _encode_number(value: Any) -> int | float | str:
