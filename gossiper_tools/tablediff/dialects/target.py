@@ -246,9 +246,9 @@ class Target(ABC):
     def make_encoder(self, field: Field) -> Converter:
         """Return a function that converts a value to a parameter, or raises ``ValueError`` with the reason."""
 
-    def check_parameter(self, field: Field, parameter: Any) -> None:
-        """Raise ``ValueError`` with the reason if the column would change an encoded value that fits its capacity."""
-        del field, parameter
+    def check_stored_value(self, field: Field, value: Any, parameter: Any) -> None:
+        """Raise ``ValueError`` with the reason if the column would change ``value``, encoded as ``parameter``."""
+        del field, value, parameter
 
     @abstractmethod
     def render_literal(self, parameter: Any) -> str:
@@ -289,7 +289,7 @@ class Target(ABC):
             try:
                 capacity.check(field, value)
                 parameter = encode(value)
-                self.check_parameter(field, parameter)
+                self.check_stored_value(field, value, parameter)
             except (ArithmeticError, RecursionError, ValueError) as error:
                 reason = "it is not valid Unicode" if isinstance(error, UnicodeError) else error
                 raise UnwritableRowsError(f"column {field.name} cannot hold {quote_value(value)}: {reason}") from error

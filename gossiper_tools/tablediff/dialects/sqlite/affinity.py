@@ -1,4 +1,4 @@
-"""Predicts what a SQLite column makes of a value, such as 7 of ``'007'``. This module does no I/O.
+"""Predicts what a SQLite column makes of a value, such as 7 of ``'007'``.
 
 The rules are those of https://www.sqlite.org/datatype3.html and https://www.sqlite.org/stricttables.html.
 """
@@ -6,11 +6,12 @@ The rules are those of https://www.sqlite.org/datatype3.html and https://www.sql
 from __future__ import annotations
 
 import re
+import sqlite3
+from contextlib import closing
 from enum import Enum, auto
 from functools import lru_cache
 from typing import Final
 
-_INTEGER_TEXT: Final = re.compile(r"\s*[+-]?\d{1,19}\s*", re.ASCII)
 _NUMBER_TEXT: Final = re.compile(r"\s*[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
 #: The only class of values that each type of a strict table accepts. The type ANY accepts all.
 _STRICT_CLASSES: Final = {"int": int, "integer": int, "real": float, "text": str, "blob": bytes}
@@ -39,19 +40,21 @@ def find_affinity(type_: str, *, is_strict: bool) -> Affinity:
     return Affinity.NUMERIC
 
 
-def predict_stored_value(value: float | str | bytes, type_: str, *, is_strict: bool) -> float | str | bytes:
+def predict_stored_value(value: float | str | bytes, type_: str, *, is_strict: bool) -> int | float | str | bytes:
     """Return what a column of the declared type holds after ``value`` is written to it.
 
+    SQLite may spell a float that becomes text differently.
+
     Raises:
-        ValueError: The table is strict, and rejects the value.
+        ValueError: The column is strict, and rejects the value.
     """
     stored = _apply_affinity(value, find_affinity(type_, is_strict=is_strict))
     if is_strict and not isinstance(stored, _STRICT_CLASSES.get(type_, object)):
-        raise ValueError(f"the strict table accepts only {type_} values")
+        raise ValueError(f"it accepts only {type_} values")
     return stored
 
 
-def _apply_affinity(value: float | str | bytes, affinity: Affinity) -> float | str | bytes:
+def _apply_affinity(value: float | str | bytes, affinity: Affinity) -> int | float | str | bytes:
     if affinity is Affinity.NONE or isinstance(value, bytes):
         return value
     if affinity is Affinity.TEXT:
@@ -59,10 +62,16 @@ def _apply_affinity(value: float | str | bytes, affinity: Affinity) -> float | s
     if isinstance(value, str):
         if not _NUMBER_TEXT.fullmatch(value):
             return value
-        is_integer = _INTEGER_TEXT.fullmatch(value) and -(2**63) <= int(value) < 2**63
-        value = int(value) if is_integer else float(value)
+        value = _parse_number(value)
     if affinity is Affinity.REAL:
         return float(value)
-    if isinstance(value, float) and value.is_integer() and abs(value) < 2**63:
+    if type(value) is float and value.is_integer() and abs(value) < 2**63:
         return int(value)
     return value
+
+
+def _parse_number(text: str) -> int | float:
+    """Let SQLite convert the text, because it rounds some decimals differently from Python."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        number: int | float = connection.execute("select cast(? as numeric)", (text,)).fetchone()[0]
+    return number

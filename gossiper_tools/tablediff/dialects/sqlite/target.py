@@ -35,8 +35,8 @@ from gossiper_tools.tablediff.values import (
     RawValue,
     choose_time_format,
     choose_uuid_format,
+    find_differing_fields,
     format_number,
-    normalize,
 )
 
 #: A foreign key that names no parent column references the parent's primary key.
@@ -46,6 +46,11 @@ _FOREIGN_KEYS_QUERY: Final = """select f.id, child.name, coalesce(parent.name, f
     left join sqlite_schema parent on parent.type = 'table' and parent.name = f."table" collate nocase
     left join pragma_table_xinfo(parent.name) p on iif(f."to" is null, p.pk = f.seq + 1, p.name = f."to" collate nocase)
     where child.type = 'table' and ? in (child.name, parent.name) order by f.seq"""
+#: A primary key without an index is the rowid. It accepts only integers, and replaces NULL with a new number.
+_IS_ROWID: Final = "(c.pk and not exists (select 1 from pragma_index_list(t.name) where origin = 'pk'))"
+_COLUMNS: Final = "pragma_table_list(?) t join pragma_table_xinfo(t.name) c"
+_STRICT_COLUMNS_QUERY: Final = f"select c.name from {_COLUMNS} where t.strict or {_IS_ROWID}"
+_IS_REQUIRED_QUERY: Final = f'select c.name, c."notnull" or {_IS_ROWID} from {_COLUMNS}'
 #: The decimals that are short enough for SQLite to convert them to the nearest float.
 _SHORT_DECIMAL: Final = re.compile(r"-?\d{1,11}\.\d{1,4}")
 #: The exponent of the largest power of two that is an SQLite integer.
@@ -69,9 +74,9 @@ class _SqliteTarget(Target):
         assert isinstance(self.database, Sqlite)  # noqa: S101 - This only narrows the type.
         self._file = self.database
         ((self._encoding,),) = self.database.execute("pragma encoding")
-        ((self._is_strict,),) = self.database.execute(
-            "select strict from pragma_table_list(?)", (self.table.name.name,)
-        )
+        self._strict_columns = {
+            name for (name,) in self.database.execute(_STRICT_COLUMNS_QUERY, (self.table.name.name,))
+        }
         self._index_triggers: set[str] = set()
         self._index_triggers = self._find_index_triggers()
         self._suspended_triggers = self._list_suspended_triggers()
@@ -90,7 +95,7 @@ class _SqliteTarget(Target):
         return group_foreign_keys(name, columns, cascades=False)
 
     def fetch_capacities(self) -> dict[str, Capacity]:
-        rows = self.database.execute('select name, "notnull" from pragma_table_xinfo(?)', (self.table.name.name,))
+        rows = self.database.execute(_IS_REQUIRED_QUERY, (self.table.name.name,))
         return {name: Capacity(is_nullable=not is_required) for name, is_required in rows}
 
     def _find_index_triggers(self) -> set[str]:
@@ -164,6 +169,7 @@ class _SqliteTarget(Target):
         samples, type_ = self.fetch_samples(field.column), field.column.type
         invalid = [raw for raw in samples if isinstance(DYNAMIC_PARSERS[field.kind](raw), Invalid)]
         is_temporal = field.kind in (Kind.TIMESTAMP, Kind.DATE, Kind.TIME)
+        # The affinity cannot tell, because that of DATETIME is numeric too.
         is_numeric_column = any(word in type_ for word in ("int", "real", "floa", "doub"))
         if 2 * len(invalid) > len(samples) or (is_temporal and is_numeric_column and not samples):
             content = f"values such as {quote_value(invalid[0])}" if invalid else f"{type_} values"
@@ -176,17 +182,18 @@ class _SqliteTarget(Target):
                 samples, "hex" if "(32)" in type_ else "bytes" if "blob" in type_ or "(16)" in type_ else "text"
             )
         if field.kind is Kind.NUMBER:
-            return _choose_number_format(find_affinity(type_, is_strict=self._is_strict), samples)
+            return _choose_number_format(find_affinity(type_, is_strict=field.name in self._strict_columns), samples)
         return choose_time_format(field.kind, samples) if is_temporal else lambda value: value
 
-    def check_parameter(self, field: Field, parameter: Any) -> None:
-        """Reject a value that SQLite would silently convert to a different one, which a script would not notice."""
-        stored = predict_stored_value(parameter, field.column.type, is_strict=self._is_strict)
-        if stored is parameter:
+    def check_stored_value(self, field: Field, value: Any, parameter: Any) -> None:
+        """Reject a value that would not be read back as it is, which a script would not notice."""
+        if field.column.is_generated:  # It is not written, and some versions of SQLite do not enforce its type.
             return
-        parse = DYNAMIC_PARSERS[field.kind]
-        if normalize(parse(stored), field.kind) != normalize(parse(parameter), field.kind):
-            raise ValueError(f"it would be stored as {stored!r}")
+        stored = predict_stored_value(parameter, field.column.type, is_strict=field.name in self._strict_columns)
+        if stored is not value and find_differing_fields(
+            (value,), (self.database.make_parser(field)(stored),), [field]
+        ):
+            raise ValueError(f"it would be stored as {'text' if isinstance(stored, str) else repr(stored)}")
 
     def render_literal(self, parameter: Any) -> str:
         if isinstance(parameter, str):
