@@ -270,3 +270,13 @@ def test_dry_run_predicts_whether_a_number_fits(
     b = new_database(kind, f"create table t (id int primary key, n {type_})")
     for apply in (False, True):
         assert repair(a, b, table="t", apply=apply, **OPTIONS).inserted == fits
+
+
+@pytest.mark.slow
+def test_child_whose_foreign_keys_stay_enforced_follows_its_replaced_parent(new_database: NewDatabase) -> None:
+    a = new_database(S, *SHOP, "insert into users values (1, 'ann')", "insert into orders values (7, 1)")
+    b = new_database(P, *SHOP, "insert into users values (2, 'ann')", "insert into orders values (7, 2)")
+    run_sql(b, "alter table orders add unique (owner) deferrable")
+    results = repair_schema(a, b, apply=True, delete_percent_max=100, **OPTIONS)
+    assert all(result.completed for result in results)
+    assert run_sql(b, "select * from orders join users on users.id = owner") == [(7, 1, 1, "ann")]
