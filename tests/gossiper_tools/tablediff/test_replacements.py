@@ -280,3 +280,13 @@ def test_child_whose_foreign_keys_stay_enforced_follows_its_replaced_parent(new_
     results = repair_schema(a, b, apply=True, delete_percent_max=100, **OPTIONS)
     assert all(result.completed for result in results)
     assert run_sql(b, "select * from orders join users on users.id = owner") == [(7, 1, 1, "ann")]
+
+
+@pytest.mark.slow
+def test_referenced_row_whose_foreign_keys_stay_enforced_is_reported(new_database: NewDatabase) -> None:
+    a = new_database(S, *SHOP, "insert into users values (1, 'ann')", "insert into orders values (7, 1)")
+    shop = [statement.replace("unique", "unique deferrable") for statement in SHOP]
+    b = new_database(P, *shop, "insert into users values (2, 'ann')", "insert into orders values (7, 2)")
+    results = repair_schema(a, b, apply=True, delete_percent_max=100, **OPTIONS)
+    assert {result.table: len(result.unrepaired_rows) for result in results} == {"users": 2, "orders": 1}
+    assert run_sql(b, "select * from orders join users on users.id = owner") == [(7, 2, 2, "ann")]

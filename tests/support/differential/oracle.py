@@ -216,10 +216,13 @@ def assert_constraints_hold(database: Database) -> None:
             assert run("pragma integrity_check") == [("ok",)]
 
 
+def _has_deferrable_constraint(example: Example, table: Table) -> bool:
+    return bool(table.unique) and table.is_unusual and example.engines[TARGET] == POSTGRESQL
+
+
 def is_rejected(example: Example, table: Table) -> bool:
     """Return True if a repair must not write to `table`, because its triggers would fire."""
-    has_deferrable_constraint = table.unique and table.is_unusual and example.engines[1] == "postgresql"
-    can_suspend = example.can_suspend_triggers and not has_deferrable_constraint
+    can_suspend = example.can_suspend_triggers and not _has_deferrable_constraint(example, table)
     return table.has_triggers and not can_suspend and "triggers" not in example.allow
 
 
@@ -378,7 +381,8 @@ class Expectation:
             return bool(difference.only_second) or changes_unique
         # A row that others refer to can be deleted temporarily only with the privilege to suspend foreign keys.
         is_referenced = any(reference.parent is table for each in example.tables for reference in each.references)
-        may_be_stuck = example.is_restricted or all(each.is_required[TARGET] for each in table.unique)
+        is_enforced = example.is_restricted or _has_deferrable_constraint(example, table)
+        may_be_stuck = is_enforced or all(each.is_required[TARGET] for each in table.unique)
         return is_referenced and may_be_stuck and self._has_conflict(table)
 
     def _has_conflict(self, table: Table) -> bool:
