@@ -202,7 +202,8 @@ async def _watch_min_members(world: World) -> None:
         machines, now = _get_machines(world), _get_time()
         for machine in machines:
             # A paused member cannot notice anything, so its time starts again when it resumes.
-            for other in machines if machine.paused else _find_connected(machine, machines, world.network.is_cut):
+            reached = machines if machine.paused else _find_connected(machine, machines, world.network.is_cut)
+            for other in reached:
                 connected_at[machine.number, other.number] = now
             if machine.member is None or machine.paused or not machine.is_leading:
                 continue

@@ -307,7 +307,8 @@ class Observer:
         status = states.get(ApplicationState.STATUS)
         status_name = "" if status is None or status.deleted else parse_status(status.value)
         # For a member that has left or was removed, a restart preserves only the keys needed to reject it.
-        for key in GONE_KEYS if status_name in GONE_STATUSES else truth.values_by_key:
+        required_keys = GONE_KEYS if status_name in GONE_STATUSES else truth.values_by_key
+        for key in required_keys:
             latest, value_or_none = truth.get_value_at(key, version), states.get(key)
             is_purged = latest is not None and latest.deleted and latest.version <= truth.gc_version
             if latest is None or (value_or_none is None and is_purged):

@@ -71,9 +71,11 @@ async def test_interrupted_start_releases_all_resources(
         await asyncio.gather(member.stop(), member.stop())
     elif interruption == "abort":
         await asyncio.gather(member.abort())
-    else:
-        for task in get_other_tasks() if interruption == "all tasks" else {start_task}:
+    elif interruption == "all tasks":
+        for task in get_other_tasks():
             task.cancel()
+    else:
+        start_task.cancel()
     (result,) = await asyncio.gather(start_task, return_exceptions=True)
     assert isinstance(result, NotRunningError if interruption in {"stop", "abort"} else asyncio.CancelledError | None)
     await member.stop()

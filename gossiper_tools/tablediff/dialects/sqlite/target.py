@@ -190,9 +190,10 @@ class _SqliteTarget(Target):
         if field.column.is_generated:  # It is not written, and some versions of SQLite do not enforce its type.
             return
         stored = predict_stored_value(parameter, field.column.type, is_strict=field.name in self._strict_columns)
-        if stored is not value and find_differing_fields(
-            (value,), (self.database.make_parser(field)(stored),), [field]
-        ):
+        if stored is value:  # Nothing has converted it, so it need not be parsed.
+            return
+        read_back = self.database.make_parser(field)(stored)
+        if find_differing_fields((value,), (read_back,), [field]):
             raise ValueError(f"it would be stored as {'text' if isinstance(stored, str) else repr(stored)}")
 
     def render_literal(self, parameter: Any) -> str:
