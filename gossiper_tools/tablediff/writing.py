@@ -375,11 +375,10 @@ class _Attempt:
             return False
         self._save_previous_rows()
         self._apply(Action.DELETE, reversed(self.batches), (Action.DELETE, Action.REINSERT))
-        # Tables with suspended foreign keys go first, because an update of another table may need their new rows.
-        for is_enforcing in (False, True):
-            group = [batch for batch in self.batches if self._is_enforcing_updates(batch) == is_enforcing]
-            self._apply(Action.UPDATE, iter(group), (Action.UPDATE,))
-            self._apply(Action.INSERT, iter(group), (Action.INSERT, Action.REINSERT))
+        # All updates precede all insertions. A new row could otherwise reference a value that its parent is about to
+        # give up, and the cascade could change a column that is not compared, and therefore not read back.
+        self._apply(Action.UPDATE, iter(self.batches), (Action.UPDATE,))
+        self._apply(Action.INSERT, iter(self.batches), (Action.INSERT, Action.REINSERT))
         written = [batch for batch in self.batches if batch.action is not Action.DELETE]
         for batch in written:
             self._verify_values(batch)
@@ -407,9 +406,6 @@ class _Attempt:
 
     def _is_enforcing(self, batch: Batch) -> bool:
         return batch.target.is_enforcing(batch.action, is_joint=self.is_joint)
-
-    def _is_enforcing_updates(self, batch: Batch) -> bool:
-        return batch.target.is_enforcing(Action.UPDATE, is_joint=self.is_joint)
 
     # --- Before writing ---
 

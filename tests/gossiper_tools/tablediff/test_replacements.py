@@ -273,20 +273,30 @@ def test_dry_run_predicts_whether_a_number_fits(
 
 
 @pytest.mark.slow
-def test_child_whose_foreign_keys_stay_enforced_follows_its_replaced_parent(new_database: NewDatabase) -> None:
+@pytest.mark.parametrize("table", ["users", "orders"])
+def test_replacement_is_reported_if_foreign_keys_stay_enforced(new_database: NewDatabase, table: str) -> None:
     a = new_database(S, *SHOP, "insert into users values (1, 'ann')", "insert into orders values (7, 1)")
     b = new_database(P, *SHOP, "insert into users values (2, 'ann')", "insert into orders values (7, 2)")
-    run_sql(b, "alter table orders add unique (owner) deferrable")
-    results = repair_schema(a, b, apply=True, delete_percent_max=100, **OPTIONS)
-    assert all(result.completed for result in results)
-    assert run_sql(b, "select * from orders join users on users.id = owner") == [(7, 1, 1, "ann")]
-
-
-@pytest.mark.slow
-def test_referenced_row_whose_foreign_keys_stay_enforced_is_reported(new_database: NewDatabase) -> None:
-    a = new_database(S, *SHOP, "insert into users values (1, 'ann')", "insert into orders values (7, 1)")
-    shop = [statement.replace("unique", "unique deferrable") for statement in SHOP]
-    b = new_database(P, *shop, "insert into users values (2, 'ann')", "insert into orders values (7, 2)")
+    run_sql(b, f"alter table {table} add unique (id) deferrable")
     results = repair_schema(a, b, apply=True, delete_percent_max=100, **OPTIONS)
     assert {result.table: len(result.unrepaired_rows) for result in results} == {"users": 2, "orders": 1}
     assert run_sql(b, "select * from orders join users on users.id = owner") == [(7, 2, 2, "ann")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["no action", "cascade", "set null"])
+@pytest.mark.parametrize("excluded", [[], ["parent"]])
+def test_new_child_does_not_follow_the_former_holder_of_a_value(
+    new_database: NewDatabase, action: str, excluded: list[str]
+) -> None:
+    reference = f"references p (code) on update {action}"
+    tables = [
+        "create table p (id int primary key, code int unique)",
+        f"create table c (id int primary key, name text unique, parent int default 10 {reference})",
+    ]
+    source = ["insert into p values (1, 20), (2, 10)", "insert into c values (7, 'a', 10)"]
+    target = ["insert into p values (1, 10), (3, 20)", "insert into c values (8, 'a', null)"]
+    a, b = new_database(S, *tables, *source), new_database(P, *tables, *target)
+    run_sql(b, "alter table p add unique (id) deferrable")  # This keeps its cascades active.
+    repair_schema(a, b, apply=True, delete_percent_max=100, exclude_columns=excluded, allow=["partial-rows"], **OPTIONS)
+    assert run_sql(b, "select c.id, p.id from c join p on code = parent") == [(7, 2)]

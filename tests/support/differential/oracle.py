@@ -380,10 +380,11 @@ class Expectation:
         if example.is_restricted and example.engines[TARGET] == MARIADB and "hidden-references" not in example.allow:
             return bool(difference.only_second) or changes_unique
         # A row that others refer to can be deleted temporarily only with the privilege to suspend foreign keys.
-        is_referenced = any(reference.parent is table for each in example.tables for reference in each.references)
-        is_enforced = example.is_restricted or _has_deferrable_constraint(example, table)
+        children = [each for each in example.tables if any(reference.parent is table for reference in each.references)]
+        is_deferrable = any(_has_deferrable_constraint(example, each) for each in (table, *children))
+        is_enforced = example.is_restricted or is_deferrable
         may_be_stuck = is_enforced or all(each.is_required[TARGET] for each in table.unique)
-        return is_referenced and may_be_stuck and self._has_conflict(table)
+        return bool(children) and may_be_stuck and self._has_conflict(table)
 
     def _has_conflict(self, table: Table) -> bool:
         """Return True if a source row needs unique values that another row of the target holds."""
