@@ -36,8 +36,8 @@ FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
-#: What PostgreSQL says about a value that it cannot parse. It names the type instead of the column.
-POSTGRESQL_INPUT_ERRORS: Final = ("invalid input", "invalid XML", "out of range", "malformed")
+#: What PostgreSQL says about a value that its type rejects. It names the type instead of the column.
+POSTGRESQL_INPUT_ERRORS: Final = ("invalid input", "invalid XML", "out of range", "malformed", "for domain")
 
 
 @pytest.fixture(scope="module")
