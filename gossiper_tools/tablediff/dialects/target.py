@@ -16,7 +16,7 @@ from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
-from gossiper_tools.tablediff.schema import Column, Field, Selection, Table
+from gossiper_tools.tablediff.schema import Column, Field, Kind, Selection, Table
 from gossiper_tools.tablediff.values import Converter, Invalid, RawValue, Row, convert_row, format_value
 
 #: The number of existing values from which the format of a column is inferred.
@@ -313,23 +313,30 @@ class Target(ABC):
         return [index for index, field in enumerate(self.selection.fields) if not field.column.is_generated]
 
     @cached_property
-    def updated_indices(self) -> list[int]:
-        """The indices of the compared fields that an UPDATE assigns."""
-        fields = self.selection.fields
-        return [
-            index for index in range(self.selection.key_length, len(fields)) if self.is_updatable(fields[index].column)
-        ]
-
-    @cached_property
-    def updated_fields(self) -> list[Field]:
-        """The compared fields that an UPDATE assigns."""
-        return [self.selection.fields[index] for index in self.updated_indices]
-
-    @cached_property
     def fixed_columns(self) -> frozenset[str]:
         """The compared columns that can be changed only by reinserting the row."""
-        fields = self.selection.fields[self.selection.key_length :]
-        return frozenset(field.name for field in fields if field in self.fields and field not in self.updated_fields)
+        columns = [field.column for field in self.fields if field not in self.selection.key]
+        return frozenset(column.name for column in columns if not self.is_updatable(column))
+
+    @cached_property
+    def watched_columns(self) -> frozenset[str]:
+        """The columns whose change needs a check, because they are fixed or may be referenced."""
+        referenced = [foreign_key.parent_columns for foreign_key in self.incoming]
+        return self.guarded_columns.union(self.fixed_columns, *referenced)
+
+    @cached_property
+    def unpredictable_columns(self) -> frozenset[str]:
+        """The watched columns that any update may change, because the database generates them.
+
+        The source predicts such a value only if equal values are stored alike, which 1.0 and 1.00 are not.
+        """
+        predictable = {
+            field.name
+            for field in self.selection.fields
+            if field.column.is_integer or field.kind in (Kind.TEXT, Kind.BYTES, Kind.DYNAMIC)
+        }
+        generated = {column.name for column in self.table.columns if column.is_generated}
+        return self.watched_columns & (generated - predictable)
 
     def is_affected(self, foreign_key: ForeignKey, changed_columns: Collection[str]) -> bool:
         """Return True if changing these columns can remove a value that ``foreign_key`` references.
@@ -389,8 +396,9 @@ class Target(ABC):
     ) -> str:
         """Return the condition of :meth:`render_in` for values other than single integers."""
 
-    def render_preserving_assignments(self) -> list[str]:
-        """Return the assignments with which an UPDATE keeps the uncompared columns unchanged."""
+    def render_preserving_assignments(self, fields: Sequence[Field]) -> list[str]:
+        """Return the assignments with which an UPDATE of ``fields`` keeps the other columns unchanged."""
+        del fields
         return []
 
     def render_row_statement(
@@ -408,7 +416,7 @@ class Target(ABC):
         )
         if action is Action.DELETE:
             return f"delete from {table} where {where}"
-        assignments += self.render_preserving_assignments()
+        assignments += self.render_preserving_assignments(fields)
         return f"{self.update_verb} {table} set {', '.join(assignments)} where {where}"
 
     def build_row_statements(
