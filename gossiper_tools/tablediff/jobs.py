@@ -29,7 +29,7 @@ from gossiper_tools.tablediff.iblt import U64, is_in
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Selection
 from gossiper_tools.tablediff.spool import RowSpool
-from gossiper_tools.tablediff.values import Row, describe_key, find_differing_fields
+from gossiper_tools.tablediff.values import Row, describe_key
 from gossiper_tools.tablediff.writing import BATCH_BYTES_MAX, LOOKUP_VALUES_MAX, MODIFIED, Batch, Change
 
 #: The number of rows per transaction. A concurrent write to one of these rows waits a few tenths of a second.
@@ -214,42 +214,13 @@ class TableJob(ABC):
             with ExitStack() as own_stack:
                 rows = (stack or own_stack).enter_context(self.fetch_source_rows(chunk))
                 self.target.wait_for_replication()
-                for group in self._group_changes(chunk, rows):
-                    for batch in map(self._encode_rows, _split_batch(group)):
+                changes_by_action: defaultdict[Action, list[Change]] = defaultdict(list)
+                for action, change in self._list_changes(chunk, rows):
+                    changes_by_action[action].append(change)
+                for action, changes in changes_by_action.items():
+                    for batch in map(self._encode_rows, _split_batch(Batch(self.target, action, changes, rows))):
                         if batch.changes:  # Batches that are used together must not all be in memory.
                             yield batch if stack is None else replace(batch, encoded_rows={})
-
-    def _group_changes(self, keys: U64, rows: RowSpool) -> Iterator[Batch]:
-        """Yield the changes of the rows with ``keys``, grouped by the statement that they need."""
-        changes_by_action: defaultdict[Action, list[Change]] = defaultdict(list)
-        for action, change in self._list_changes(keys, rows):
-            changes_by_action[action].append(change)
-        for action, changes in changes_by_action.items():
-            if action is Action.UPDATE:
-                for changed_columns, updates in self._group_updates(changes, rows).items():
-                    yield Batch(self.target, action, updates, rows, changed_columns)
-            else:
-                yield Batch(self.target, action, changes, rows, self.target.watched_columns)
-
-    def _group_updates(self, changes: list[Change], rows: RowSpool) -> dict[frozenset[str], list[Change]]:
-        """Group updates by the watched columns that they change."""
-        target, selection = self.target, self.selection
-        fields = [field for field in selection.fields[selection.key_length :] if field.name in target.watched_columns]
-        if not fields:
-            return {target.unpredictable_columns: changes}
-        indices = [selection.fields.index(field) for field in fields]
-        keys = np.array([change.key for change in changes], np.uint64)
-        groups = defaultdict(list)
-        with target.database.fetch_rows(selection, keys, fields) as stored_rows:
-            for change in changes:
-                if stored_rows.get_digest(change.key) != change.digest:
-                    self.rejections[change.key] = MODIFIED
-                    continue
-                row = rows.load(change.key)
-                old, new = stored_rows.load(change.key), tuple(row[index] for index in indices)
-                differing = {fields[index].name for index in find_differing_fields(old, new, fields)}
-                groups[target.unpredictable_columns | differing].append(change)
-        return groups
 
     def _list_changes(self, keys: U64, rows: RowSpool) -> Iterator[tuple[Action, Change]]:
         target = self.target

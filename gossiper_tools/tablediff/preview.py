@@ -92,7 +92,7 @@ def _render_changes(job: TableJob, keys: U64) -> Iterator[str]:
     target = job.target
     for batch in job.build_batches(keys):
         job.counts[batch.action] += len(batch.changes)
-        if batch.action is Action.UPDATE and not batch.updated_fields:
+        if batch.action is Action.UPDATE and not target.updated_fields:
             continue
         yield from target.render_setup(is_enforcing=target.is_enforcing(batch.action, is_joint=True), is_joint=True)
         for change in batch.changes:
@@ -168,14 +168,17 @@ class _Forecast:
         """Record what the changes of ``batch`` provide and require."""
         target = batch.target
         if batch.action is not Action.INSERT:
-            rejections = inspect_rows(batch, "")
+            rejections, changed_columns = inspect_rows(batch, "")
             self._rejections |= {(target, key): rejection for key, rejection in rejections.items()}
-            changes = [change for change in batch.changes if change.key not in rejections]
-            if batch.action is Action.UPDATE and batch.changed_columns & target.fixed_columns:
-                self._rejections |= {(target, change.key): _NEEDS_REINSERT for change in changes}
+            if batch.action is Action.UPDATE:
+                fixed = (key for key, columns in changed_columns.items() if columns & target.fixed_columns)
+                self._rejections |= {(target, key): _NEEDS_REINSERT for key in fixed}
             for foreign_key in target.incoming:
-                if not target.is_affected(foreign_key, batch.changed_columns):
-                    continue
+                changes = [
+                    change
+                    for change in batch.changes
+                    if change.key in changed_columns and target.is_affected(foreign_key, changed_columns[change.key])
+                ]
                 # A script can defer the check, so that even a deletion and an insertion act like one update.
                 is_protected = foreign_key.is_protected(target.selection, Action.UPDATE)
                 if changes and not (is_protected and target.is_enforcing(batch.action, is_joint=True)):

@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial, reduce
+from functools import partial, reduce
 from operator import xor
 from typing import Any, Final
 
@@ -81,7 +81,7 @@ class Change:
     """The stored key values of the target's row. It is empty if the row is missing there."""
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class Batch:
     """Changes of the same kind to one table."""
 
@@ -90,26 +90,8 @@ class Batch:
     changes: Sequence[Change]
     rows: RowSpool
     """The source rows, by key."""
-    changed_columns: frozenset[str]
-    """The target's watched columns that change in each of these rows."""
     encoded_rows: Mapping[int, Parameters] = field(default_factory=dict)
     """The parameters of the source rows, by key, if they are kept in memory."""
-
-    @cached_property
-    def updated_fields(self) -> list[Field]:
-        """The fields that an UPDATE assigns.
-
-        An unchanged referenced value is left out. The source may store it differently, such as 1.0 for 1.00, so
-        assigning it could run a cascade or orphan its children.
-        """
-        target = self.target
-        unchanged = target.watched_columns - self.changed_columns
-        fields = target.selection.fields[target.selection.key_length :]
-        return [field for field in fields if target.is_updatable(field.column) and field.name not in unchanged]
-
-    @cached_property
-    def _updated_indices(self) -> list[int]:
-        return [self.target.selection.fields.index(field) for field in self.updated_fields]
 
     def encode(self, change: Change) -> Parameters:
         """Return the source row of ``change`` as parameters for the target."""
@@ -166,8 +148,8 @@ class Batch:
         row = self.encode(change)
         if self.action is Action.INSERT:
             return target.fields, target.select_written(row)
-        values = [row[index] for index in self._updated_indices]
-        return self.updated_fields, (*values, *target.encode_locator(change.locator))
+        values = [row[index] for index in target.updated_indices]
+        return target.updated_fields, (*values, *target.encode_locator(change.locator))
 
 
 #: The rows that were not written, by table and key.
@@ -195,26 +177,48 @@ def get_stored_fields(table: Table, names: Sequence[str]) -> list[Field]:
     return [Field.from_column(table.get_column(name)) for name in names]
 
 
-def inspect_rows(batch: Batch, lock_clause: str) -> dict[int, Rejection]:
-    """Lock the existing rows of ``batch``, and return those that must not be written."""
+def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], dict[int, set[str]]]:
+    """Lock the existing rows of ``batch``, and compare them with what was planned.
+
+    Returns:
+        The rows that must not be written, and for every other row the referenced or fixed columns that may change.
+    """
     target, selection = batch.target, batch.target.selection
+    referenced = target.guarded_columns.union(
+        target.fixed_columns, *(foreign_key.parent_columns for foreign_key in target.incoming)
+    )
+    change_tests = {}
+    for index, compared in enumerate(selection.fields):
+        is_rewritten = index >= selection.key_length or compared.column.is_generated
+        if compared.name in referenced and is_rewritten and batch.action is not Action.DELETE:
+            change_tests[compared.name] = target.make_change_test(index)
+    fields = get_stored_fields(target.table, list(change_tests))
+    # The new value of a generated column is unknown unless that column is compared.
+    generated = {column.name for column in target.table.columns if column.is_generated}
+    unknown = referenced & generated - {field.name for field in selection.fields}
     parameters: list[Any] = []
     condition = batch.render_filter(batch.changes, parameters)
     if lock_clause:
         condition = " and ".join([condition, *target.index_locks])
-    rows = target.database.read_rows(selection, (), condition, parameters, lock_clause)
-    current = {key: digest for key, digest, _ in rows}
+    current = {row[0]: row for row in target.database.read_rows(selection, fields, condition, parameters, lock_clause)}
     if batch.action is Action.DELETE:  # The digest does not cover a column of the condition that is not compared.
         for key in target.database.find_unselected(selection, target.request.where, np.array(list(current), np.uint64)):
             del current[key]
-    written_columns = target.watched_columns if batch.action is Action.REINSERT else batch.changed_columns
-    rejections = {}
+    rejections, changed_columns = {}, {}
     for change in batch.changes:
-        if current.get(change.key) != change.digest:
+        if change.key not in current or current[change.key][1] != change.digest:
             rejections[change.key] = MODIFIED
-        elif written_columns & target.guarded_columns:
+            continue
+        changed = set(referenced if batch.action is Action.DELETE else unknown)
+        if fields:
+            source_row = batch.rows.load(change.key)
+            stored = dict(zip(change_tests, current[change.key][2], strict=True))
+            changed.update(name for name, may_change in change_tests.items() if may_change(stored[name], source_row))
+        if target.guarded_columns and (batch.action is Action.REINSERT or changed & target.guarded_columns):
             rejections[change.key] = _HIDDEN_REFERENCES
-    return rejections
+        else:
+            changed_columns[change.key] = changed
+    return rejections, changed_columns
 
 
 def find_references(
@@ -409,26 +413,30 @@ class _Attempt:
         if batch.action is Action.INSERT:
             return
         target, is_enforcing = batch.target, self._is_enforcing(batch)
-        rejections = inspect_rows(batch, target.row_lock_clause)
+        rejections, changed_columns = inspect_rows(batch, target.row_lock_clause)
         self.rejections |= {(target, key): rejection for key, rejection in rejections.items()}
         for foreign_key in target.incoming:
             if is_enforcing and not self.is_joint and foreign_key.is_protected(target.selection, batch.action):
                 continue  # The database rejects the change itself, even if this user cannot read the children.
-            is_affected = target.is_affected(foreign_key, batch.changed_columns)
-            changes = self._list_accepted(batch)
-            # A reinserted row is deleted first, and then gets even its unchanged values in the source's form.
-            if not changes or not (is_affected or batch.action is Action.REINSERT):
+            changes = [
+                change
+                for change in self._list_accepted(batch)
+                if target.is_affected(foreign_key, changed_columns[change.key])
+                or (is_enforcing and batch.action is Action.REINSERT)
+            ]
+            if not changes:
                 continue
             if self.is_joint and is_enforcing and foreign_key.cascades and batch.action is Action.DELETE:
                 self._cascades.append((batch, foreign_key, changes))
                 continue
             fields = get_stored_fields(target.describe(foreign_key.child), foreign_key.columns)
             references = list(find_references(batch, changes, foreign_key, fields))
+            affected = {c.key for c, _ in references if target.is_affected(foreign_key, changed_columns[c.key])}
             if self.is_joint and not (is_enforcing and foreign_key.cascades):
                 self._references.append((batch, foreign_key, references))
             else:
                 for change, _ in references:
-                    rejection = reject_referenced(foreign_key) if is_affected else _CANNOT_REINSERT
+                    rejection = reject_referenced(foreign_key) if change.key in affected else _CANNOT_REINSERT
                     self._reject(batch, change, rejection)
         if batch.action is Action.REINSERT:
             parameters: list[Any] = []
@@ -473,7 +481,7 @@ class _Attempt:
 
     def _apply_separately(self, action: Action, batches: Sequence[Batch]) -> None:
         for batch in batches:
-            if action is Action.UPDATE and not batch.updated_fields:
+            if action is Action.UPDATE and not batch.target.updated_fields:
                 continue  # The verification names the column that differs.
             with self._set_up(batch):
                 self._bisect(batch, action, self._list_accepted(batch))

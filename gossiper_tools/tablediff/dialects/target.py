@@ -16,7 +16,7 @@ from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
-from gossiper_tools.tablediff.schema import Column, Field, Kind, Selection, Table
+from gossiper_tools.tablediff.schema import Column, Field, Selection, Table
 from gossiper_tools.tablediff.values import Converter, Invalid, RawValue, Row, convert_row, format_value
 
 #: The number of existing values from which the format of a column is inferred.
@@ -304,6 +304,28 @@ class Target(ABC):
                 raise UnwritableRowsError(f"column {self.selection.fields[index].name} cannot hold NULL")
         return convert_row(self._encoders, row)
 
+    def make_change_test(self, index: int) -> Callable[[RawValue, Row], bool]:
+        """Return a function that tells whether writing a source row may change the stored value of field ``index``.
+
+        An equal value in another form is a change, because 1.0 for 1.00 runs a cascade, and a UUID in another spelling
+        orphans its children.
+        """
+        field = self.selection.fields[index]
+        stored_field = Field.from_column(field.column)
+        parse, encode_stored = self.database.make_parser(stored_field), self.make_encoder(stored_field)
+
+        def may_change(stored: RawValue, row: Row) -> bool:
+            if stored is None or row[index] is None:
+                return stored is not row[index]
+            if field.column.is_generated:  # It has no parameter, so the source's value is the prediction.
+                return repr(parse(stored)) != repr(row[index])
+            try:
+                return bool(encode_stored(parse(stored)) != self._encoders[index](row[index]))
+            except ValueError:  # No write produces the stored value, such as text that is not valid Unicode.
+                return True
+
+        return may_change
+
     def encode_locator(self, locator: Row) -> Parameters:
         """Convert the values of the ``locator_fields`` to parameters."""
         return convert_row(self._locator_encoders, locator)
@@ -313,30 +335,23 @@ class Target(ABC):
         return [index for index, field in enumerate(self.selection.fields) if not field.column.is_generated]
 
     @cached_property
+    def updated_indices(self) -> list[int]:
+        """The indices of the compared fields that an UPDATE assigns."""
+        fields = self.selection.fields
+        return [
+            index for index in range(self.selection.key_length, len(fields)) if self.is_updatable(fields[index].column)
+        ]
+
+    @cached_property
+    def updated_fields(self) -> list[Field]:
+        """The compared fields that an UPDATE assigns."""
+        return [self.selection.fields[index] for index in self.updated_indices]
+
+    @cached_property
     def fixed_columns(self) -> frozenset[str]:
         """The compared columns that can be changed only by reinserting the row."""
-        columns = [field.column for field in self.fields if field not in self.selection.key]
-        return frozenset(column.name for column in columns if not self.is_updatable(column))
-
-    @cached_property
-    def watched_columns(self) -> frozenset[str]:
-        """The columns whose change needs a check, because they are fixed or may be referenced."""
-        referenced = [foreign_key.parent_columns for foreign_key in self.incoming]
-        return self.guarded_columns.union(self.fixed_columns, *referenced)
-
-    @cached_property
-    def unpredictable_columns(self) -> frozenset[str]:
-        """The watched columns that any update may change, because the database generates them.
-
-        The source predicts such a value only if equal values are stored alike, which 1.0 and 1.00 are not.
-        """
-        predictable = {
-            field.name
-            for field in self.selection.fields
-            if field.column.is_integer or field.kind in (Kind.TEXT, Kind.BYTES, Kind.DYNAMIC)
-        }
-        generated = {column.name for column in self.table.columns if column.is_generated}
-        return self.watched_columns & (generated - predictable)
+        fields = self.selection.fields[self.selection.key_length :]
+        return frozenset(field.name for field in fields if field in self.fields and field not in self.updated_fields)
 
     def is_affected(self, foreign_key: ForeignKey, changed_columns: Collection[str]) -> bool:
         """Return True if changing these columns can remove a value that ``foreign_key`` references.
@@ -396,9 +411,8 @@ class Target(ABC):
     ) -> str:
         """Return the condition of :meth:`render_in` for values other than single integers."""
 
-    def render_preserving_assignments(self, fields: Sequence[Field]) -> list[str]:
-        """Return the assignments with which an UPDATE of ``fields`` keeps the other columns unchanged."""
-        del fields
+    def render_preserving_assignments(self) -> list[str]:
+        """Return the assignments with which an UPDATE keeps the uncompared columns unchanged."""
         return []
 
     def render_row_statement(
@@ -416,7 +430,7 @@ class Target(ABC):
         )
         if action is Action.DELETE:
             return f"delete from {table} where {where}"
-        assignments += self.render_preserving_assignments(fields)
+        assignments += self.render_preserving_assignments()
         return f"{self.update_verb} {table} set {', '.join(assignments)} where {where}"
 
     def build_row_statements(

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import io
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
 from sql_servers import NewDatabase, run_sql
 
-from gossiper_tools.tablediff import repair, undo
+from gossiper_tools.tablediff import repair
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +37,6 @@ UUID: Final = "123e4567-E89B-42d3-a456-42661417400a"
 )
 def test_child_keeps_its_parent(
     new_database: NewDatabase,
-    tmp_path: Path,
     source_type: str,
     source_value: str,
     kind: str,
@@ -54,23 +51,11 @@ def test_child_keeps_its_parent(
     run_sql(b, f"insert into c values (7, '{value}')")
     if kind == P:
         run_sql(b, KEEP_CASCADES)
-    result = repair(a, b, apply=True, undo_file=tmp_path / "undo", **OPTIONS)
+    assert repair(a, b, **OPTIONS).updated == 1
+    assert not repair(a, b, apply=True, **OPTIONS).completed
     assert run_sql(b, PARENT_IDS) == [(1,)]
-    if is_swap:  # A swap inserts the rows again, so it cannot leave a value as it is.
-        assert len(result.unrepaired_rows) == 2
-    else:
-        assert result.completed
-        assert all(each.completed for each in undo(b, tmp_path / "undo"))
-        assert run_sql(b, PARENT_IDS) == [(1,)]
-
-
-def test_script_assigns_only_the_referenced_values_that_differ(new_database: NewDatabase) -> None:
-    tables = PARENT.format("numeric"), CHILD.format("numeric")
-    a = new_database(P, *tables, "insert into p values (1, 1.0, 1), (2, 2, 2)")
-    b = new_database(P, *tables, "insert into p values (1, 1.00, 3), (2, 5, 4)")
-    script = io.StringIO()
-    assert repair(a, b, sql=script, **OPTIONS).updated == 2
-    assert script.getvalue().count('"code" =') == 1
+    run_sql(b, "delete from c")
+    assert repair(a, b, apply=True, **OPTIONS).completed
 
 
 def test_generated_value_that_may_change_its_form_counts_as_changed(new_database: NewDatabase) -> None:
@@ -82,7 +67,14 @@ def test_generated_value_that_may_change_its_form_counts_as_changed(new_database
     assert run_sql(b, PARENT_IDS) == [(1,)]
 
 
-def test_referenced_timestamp_is_not_updated_automatically(new_database: NewDatabase) -> None:
-    tables = PARENT.format("datetime on update current_timestamp"), CHILD.format("datetime")
-    a, b = (new_database(M, *tables, f"insert into p values (1, '2020-01-01', {n})") for n in (1, 2))
-    assert repair(a, b, apply=True, **OPTIONS).completed
+@pytest.mark.parametrize("kind", [P, M, S])
+@pytest.mark.parametrize(
+    ("type_", "value"),
+    [("decimal(9, 2)", "1.50"), ("char(3)", "a"), ("timestamp(3)", "2020-01-01 01:02:03.5"), ("uuid", UUID.lower())],
+)
+def test_value_in_the_same_form_is_no_obstacle(new_database: NewDatabase, kind: str, type_: str, value: str) -> None:
+    a = new_database(P, PARENT.format(type_), f"insert into p values (1, '{value}', 1)")
+    b = new_database(kind, PARENT.format(type_), CHILD.format(type_), f"insert into p values (1, '{value}', 2)")
+    run_sql(b, f"insert into c values (7, '{value}')")
+    for apply in (False, True):
+        assert repair(a, b, apply=apply, **OPTIONS).updated == 1

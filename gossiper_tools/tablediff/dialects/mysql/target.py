@@ -239,12 +239,9 @@ class _MysqlTarget(Target):
             return f"({' or '.join(f'({columns}) = {values}' for values in tuples)})"
         return f"({columns}) in ({', '.join(tuples)})"
 
-    def render_preserving_assignments(self, fields: Sequence[Field]) -> list[str]:
-        """Assign each other timestamp to itself, which disables ``ON UPDATE CURRENT_TIMESTAMP``."""
-        assigned = {field.name for field in fields}
-        columns = [column for column in self.table.columns if column.kind is Kind.TIMESTAMP and not column.is_generated]
-        names = [self.database.quote(column.name) for column in columns if column.name not in assigned]
-        return [f"{name} = {name}" for name in names]
+    def render_preserving_assignments(self) -> list[str]:
+        """Assign each uncompared column to itself, which disables ``ON UPDATE CURRENT_TIMESTAMP``."""
+        return [f"{name} = {name}" for name in (self.database.quote(field.name) for field in self.kept_fields)]
 
     def execute_rows(self, action: Action, fields: Sequence[Field], rows: Sequence[Parameters]) -> int:
         return self._server.execute_writes(query for query, _ in self.build_row_statements(action, fields, rows))
