@@ -164,10 +164,12 @@ class _MysqlTarget(Target):
         table, quote, conditions = self.table.sql_name, self.database.quote, []
         for index, columns in indexes.items():
             if any(key.parent_columns[0] == columns[0] for key in self.incoming):
-                names = map(quote, [*filter(None, columns), *(field.name for field in self.selection.key)])
-                is_same = " and ".join(f"tablediff_entry.{name} <=> {table}.{name}" for name in names)
+                first, *others = map(quote, [*filter(None, columns), *(field.name for field in self.selection.key)])
+                # The first column is not NULL here. With <=>, MariaDB can miss a timestamp that has a fraction.
+                is_same = f"tablediff_entry.{first} = {table}.{first}"
+                is_same += "".join(f" and tablediff_entry.{name} <=> {table}.{name}" for name in others)
                 entry = f"select 1 from {table} tablediff_entry force index ({quote(index)}) where {is_same} limit 1"
-                conditions.append(f"({table}.{quote(columns[0])} is null or ({entry}{self.row_lock_clause}))")
+                conditions.append(f"({table}.{first} is null or ({entry}{self.row_lock_clause}))")
         return conditions
 
     def _inspect_replication(self) -> None:
