@@ -187,12 +187,15 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
     referenced = target.guarded_columns.union(
         target.fixed_columns, *(foreign_key.parent_columns for foreign_key in target.incoming)
     )
-    change_tests = {}
-    for index, compared in enumerate(selection.fields):
-        is_rewritten = index >= selection.key_length or compared.column.is_generated
-        if compared.name in referenced and is_rewritten and batch.action is not Action.DELETE:
-            change_tests[compared.name] = target.make_change_test(index)
-    fields = get_stored_fields(target.table, list(change_tests))
+    indices = [
+        index
+        for index, field in enumerate(selection.fields)
+        if field.name in referenced
+        and (index >= selection.key_length or field.column.is_generated)
+        and batch.action is not Action.DELETE
+    ]
+    fields = [selection.fields[index] for index in indices]
+    parsers = [target.database.make_parser(field) for field in fields]
     # The new value of a generated column is unknown unless that column is compared.
     generated = {column.name for column in target.table.columns if column.is_generated}
     unknown = referenced & generated - {field.name for field in selection.fields}
@@ -200,7 +203,9 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
     condition = batch.render_filter(batch.changes, parameters)
     if lock_clause:
         condition = " and ".join([condition, *target.index_locks])
-    current = {row[0]: row for row in target.database.read_rows(selection, fields, condition, parameters, lock_clause)}
+    stored_fields = [Field.from_column(field.column) for field in fields]
+    rows = target.database.read_rows(selection, [*fields, *stored_fields], condition, parameters, lock_clause)
+    current = {row[0]: row for row in rows}
     if batch.action is Action.DELETE:  # The digest does not cover a column of the condition that is not compared.
         for key in target.database.find_unselected(selection, target.request.where, np.array(list(current), np.uint64)):
             del current[key]
@@ -211,9 +216,13 @@ def inspect_rows(batch: Batch, lock_clause: str) -> tuple[dict[int, Rejection], 
             continue
         changed = set(referenced if batch.action is Action.DELETE else unknown)
         if fields:
-            source_row = batch.rows.load(change.key)
-            stored = dict(zip(change_tests, current[change.key][2], strict=True))
-            changed.update(name for name, may_change in change_tests.items() if may_change(stored[name], source_row))
+            raw, new = current[change.key][2], batch.rows.load(change.key)
+            old, stored = convert_row(parsers, raw[: len(fields)]), raw[len(fields) :]
+            differing = find_differing_fields(old, tuple(new[index] for index in indices), fields)
+            for position, index in enumerate(indices):
+                # Even an equal value runs a cascade or orphans its children if it is written in another form.
+                if position in differing or not target.keeps_form(index, stored[position], new):
+                    changed.add(fields[position].name)
         if target.guarded_columns and (batch.action is Action.REINSERT or changed & target.guarded_columns):
             rejections[change.key] = _HIDDEN_REFERENCES
         else:

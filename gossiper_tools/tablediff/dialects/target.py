@@ -16,7 +16,7 @@ from gossiper_tools.tablediff.capacity import Capacity
 from gossiper_tools.tablediff.dialects.base import Database
 from gossiper_tools.tablediff.errors import Cause, Risk, TableRejectedError, UnwritableRowsError
 from gossiper_tools.tablediff.names import TableName
-from gossiper_tools.tablediff.schema import Column, Field, Selection, Table
+from gossiper_tools.tablediff.schema import Column, Field, Kind, Selection, Table
 from gossiper_tools.tablediff.values import Converter, Invalid, RawValue, Row, convert_row, format_value
 
 #: The number of existing values from which the format of a column is inferred.
@@ -304,27 +304,26 @@ class Target(ABC):
                 raise UnwritableRowsError(f"column {self.selection.fields[index].name} cannot hold NULL")
         return convert_row(self._encoders, row)
 
-    def make_change_test(self, index: int) -> Callable[[RawValue, Row], bool]:
-        """Return a function that tells whether writing a source row may change the stored value of field ``index``.
+    def has_one_form(self, field: Field) -> bool:
+        """Return True if the column stores equal values alike, unlike one that can hold both 1.0 and 1.00."""
+        column, capacity = field.column, self._capacities[field.name]
+        if column.type == "numeric":
+            return capacity.scale is not None
+        if column.type == "bpchar":
+            return capacity.length is not None
+        return field.kind is column.kind and column.kind not in (Kind.FLOAT, Kind.JSON, Kind.LIST, Kind.NATIVE)
 
-        An equal value in another form is a change, because 1.0 for 1.00 runs a cascade, and a UUID in another spelling
-        orphans its children.
-        """
+    def keeps_form(self, index: int, stored: RawValue, row: Row) -> bool:
+        """Return True if writing ``row`` is known to leave its equal value of field ``index`` exactly as ``stored``."""
         field = self.selection.fields[index]
+        if stored is None or self.has_one_form(field):
+            return True
+        # The form of a generated value is up to the database, and a bpchar is read without its trailing spaces.
+        if field.column.is_generated or field.column.type == "bpchar":
+            return False
         stored_field = Field.from_column(field.column)
-        parse, encode_stored = self.database.make_parser(stored_field), self.make_encoder(stored_field)
-
-        def may_change(stored: RawValue, row: Row) -> bool:
-            if stored is None or row[index] is None:
-                return stored is not row[index]
-            if field.column.is_generated:  # It has no parameter, so the source's value is the prediction.
-                return repr(parse(stored)) != repr(row[index])
-            try:
-                return bool(encode_stored(parse(stored)) != self._encoders[index](row[index]))
-            except ValueError:  # No write produces the stored value, such as text that is not valid Unicode.
-                return True
-
-        return may_change
+        parse, encode = self.database.make_parser(stored_field), self.make_encoder(stored_field)
+        return bool(encode(parse(stored)) == self._encoders[index](row[index]))
 
     def encode_locator(self, locator: Row) -> Parameters:
         """Convert the values of the ``locator_fields`` to parameters."""

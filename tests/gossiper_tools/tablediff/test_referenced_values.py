@@ -60,7 +60,7 @@ def test_child_keeps_its_parent(
 
 def test_generated_value_that_may_change_its_form_counts_as_changed(new_database: NewDatabase) -> None:
     parent = "create table p (id int primary key, x numeric, n int, code numeric generated always as (x) stored unique)"
-    a = new_database(P, parent, "insert into p values (1, 1.0, 1)")
+    a = new_database(P, parent.replace("(x)", "(round(x, 2))"), "insert into p values (1, 1.0, 1)")
     b = new_database(P, parent, CHILD.format("numeric"), KEEP_CASCADES, "insert into p values (1, 1.00, 2)")
     run_sql(b, "insert into c values (7, 1)")
     assert not repair(a, b, apply=True, **OPTIONS).completed
@@ -78,3 +78,11 @@ def test_value_in_the_same_form_is_no_obstacle(new_database: NewDatabase, kind: 
     run_sql(b, f"insert into c values (7, '{value}')")
     for apply in (False, True):
         assert repair(a, b, apply=apply, **OPTIONS).updated == 1
+
+
+def test_column_with_a_fixed_scale_stores_equal_numbers_alike(new_database: NewDatabase) -> None:
+    tables = PARENT.format("numeric(9, 2)"), CHILD.format("numeric(9, 2)")
+    a = new_database(S, *tables, "insert into p values (1, 1.5, 1)")
+    b = new_database(P, *tables, KEEP_CASCADES, "insert into p values (1, 1.5, 2)", "insert into c values (7, 1.5)")
+    assert repair(a, b, apply=True, **OPTIONS).completed
+    assert run_sql(b, PARENT_IDS) == [(1,)]

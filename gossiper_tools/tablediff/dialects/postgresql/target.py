@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any, Final
@@ -23,7 +23,7 @@ from gossiper_tools.tablediff.errors import ConnectionLostError, DatabaseError, 
 from gossiper_tools.tablediff.names import TableName
 from gossiper_tools.tablediff.schema import Column, Field, Kind, Table
 from gossiper_tools.tablediff.sequences import SequenceState, plan_advance
-from gossiper_tools.tablediff.values import Converter, RawValue, Row, choose_uuid_format, format_number, parse_json
+from gossiper_tools.tablediff.values import Converter, Row, choose_uuid_format, format_number, parse_json
 
 #: How long a repair waits for a subscription to catch up. An idle subscriber confirms its position every 10 seconds.
 _CATCH_UP_SECONDS_MAX: Final = 30.0
@@ -193,12 +193,6 @@ class _PostgresqlTarget(Target):
 
     def is_updatable(self, column: Column) -> bool:
         return not (column.is_generated or get_details(column).is_always_identity)
-
-    def make_change_test(self, index: int) -> Callable[[RawValue, Row], bool]:
-        column = self.selection.fields[index].column
-        if column.type == "bpchar" and self._capacities[column.name].length is None:
-            return lambda _stored, _row: True  # It stores trailing spaces, but is read without them.
-        return super().make_change_test(index)
 
     # --- Logical replication ---
 

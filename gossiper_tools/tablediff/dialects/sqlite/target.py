@@ -185,6 +185,12 @@ class _SqliteTarget(Target):
             return _choose_number_format(find_affinity(type_, is_strict=field.name in self._strict_columns), samples)
         return choose_time_format(field.kind, samples) if is_temporal else lambda value: value
 
+    def has_one_form(self, field: Field) -> bool:
+        if field.kind is Kind.NUMBER:
+            affinity = find_affinity(field.column.type, is_strict=field.name in self._strict_columns)
+            return affinity in (Affinity.NUMERIC, Affinity.REAL)
+        return field.kind in (Kind.TEXT, Kind.BYTES, Kind.DYNAMIC)
+
     def check_stored_value(self, field: Field, value: Any, parameter: Any) -> None:
         """Reject a value that would not be read back as it is, which a script would not notice."""
         if field.column.is_generated:  # It is not written, and some versions of SQLite do not enforce its type.
