@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import pytest
 from differential import oracle
-from differential.column_types import MARIADB, POSTGRESQL
+from differential.column_types import ADDRESSES, MARIADB, POSTGRESQL
 from differential.databases import AUDIT_TABLE, DRIVER_ERRORS, Database, Servers, list_triggers, open_databases
 from differential.generator import SOURCE, TARGET, Generator, Table, choose_engines
 from differential.oracle import (
@@ -157,6 +157,15 @@ class Trial:
                 assert (result.inserted, result.updated, result.deleted) == difference.counts, "the plan is incomplete"
         return script.getvalue()
 
+    def has_unstorable_address(self) -> bool:
+        """Return True if the target would reject or respell a network address, which a dry run does not predict."""
+        for table, rows in self.expected.source.items():
+            addresses = {column.name for column in table.columns if column.family is ADDRESSES}
+            for row in rows.values():
+                if addresses and addresses.intersection(oracle.list_unstorable_columns(self.servers, table, row)):
+                    return True
+        return False
+
     def check_script(self, script: str) -> None:
         self.log.append(f"-- the script\n{script:.5000}")
         must_complete = all(map(self._must_script_complete, self.example.tables))
@@ -289,7 +298,7 @@ def test_compare_and_repair_agree_with_the_oracle(
             if oracle.has_column_of_unknown_form(example, trial.expected.before):
                 return
             script = trial.check_dry_run()
-            if example.runs_script:
+            if example.runs_script and not trial.has_unstorable_address():
                 trial.check_script(script)
             else:
                 trial.check_repair(tmp_path / "repair.undo")
