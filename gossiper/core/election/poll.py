@@ -4,9 +4,12 @@ The local view cannot answer that. A node that is cut off takes several seconds 
 which of them have merely exited, and learns of them again in any order. These invariants hold:
 
 1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. A member that has stopped,
-   or whose host refuses connections, is no voter. Neither is one that has not replied for that long.
-2. A poll about a silent leader is won if at least half of the voters reply that it is not alive.
-3. A poll about this node is won if at least half of the voters are alive. For a leader, a reply is enough.
+   or whose host refuses connections, is no voter.
+2. Every claim of a vacant role needs replies from half of the voters. If the last leader is silent, they must say that
+   it is not alive. Otherwise they must be alive themselves.
+3. A leader stays while half of the voters are alive or reply.
+4. A poll waits for replies for ``GRACE_INTERVALS``. Members that only a relay reaches stay alive but never reply, and
+   must not keep a role vacant for ever.
 
 Sources: Raft's pre-vote (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6), and the keep-majority
 strategy of Akka's split brain resolver.
@@ -83,13 +86,15 @@ class Polls:
         members = self._list_recent_members()
         alive_count = sum(member.is_alive for member in members)
         # A healthy leader sends nothing.
-        if is_local and (tally := Tally(1 + alive_count, 1 + len(members))).is_won:
+        if is_leader and (tally := Tally(1 + alive_count, 1 + len(members))).is_won:
             return tally
         self._needed_subjects.add(subject.endpoint)
         poll = self._polls.setdefault(subject.endpoint, _Poll(now))
         voters = [member for member in members if self._is_voter(member, poll, is_local=is_local)]
-        supporter_count = sum(_is_supporter(member, poll, is_local=is_local, is_leader=is_leader) for member in voters)
-        return Tally(1 + supporter_count, 1 + len(voters), now - poll.started_at)
+        supporters = [
+            member for member in voters if self._supports(member, poll, is_local=is_local, is_leader=is_leader)
+        ]
+        return Tally(1 + len(supporters), 1 + len(voters), now - poll.started_at)
 
     def count_side(self, subject: Member) -> int:
         """Return the number of members that are alive and have not failed to answer about ``subject``."""
@@ -107,9 +112,22 @@ class Polls:
     def _is_voter(self, member: Member, poll: _Poll, *, is_local: bool) -> bool:
         answer = poll.answers.get(member, _Answer.NONE)
         if answer is _Answer.NONE and not is_local:
-            # Members that only a relay reaches stay alive, and must not block a successor for ever.
-            return self._state.now.monotonic - poll.started_at < self._grace_seconds
+            return not self._is_overdue(poll)
         return answer is not _Answer.EXITED
+
+    def _supports(self, member: Member, poll: _Poll, *, is_local: bool, is_leader: bool) -> bool:
+        answer = poll.answers.get(member, _Answer.NONE)
+        if not is_local:
+            return answer is _Answer.SUBJECT_IS_DOWN
+        has_replied = answer is not _Answer.NONE
+        if is_leader:
+            # A member on probation replies although it is down. It must not cost the leader its majority.
+            return member.is_alive or has_replied
+        # A candidate that has not yet noticed a partition must not take the role that a leader on its side gave up.
+        return member.is_alive and (has_replied or self._is_overdue(poll))
+
+    def _is_overdue(self, poll: _Poll) -> bool:
+        return self._state.now.monotonic - poll.started_at >= self._grace_seconds
 
     def record_outcome(self, event: ReplyReceived | SendFailed, subject: str) -> None:
         """Record the reply to a request about ``subject``, or its failure."""
@@ -142,14 +160,6 @@ class Polls:
                 self._in_flight[subject, member.endpoint] = poll, member
                 effects.append(Send(member.endpoint, ViewRequest(self._state.sender, subject)))
         return effects
-
-
-def _is_supporter(member: Member, poll: _Poll, *, is_local: bool, is_leader: bool) -> bool:
-    answer = poll.answers.get(member, _Answer.NONE)
-    if is_local:
-        # A member on probation replies although it is down. It must not cost the leader its majority.
-        return member.is_alive or (is_leader and answer is not _Answer.NONE)
-    return answer is _Answer.SUBJECT_IS_DOWN
 
 
 def _read_answer(event: ReplyReceived | SendFailed, member: Member) -> _Answer:

@@ -79,10 +79,11 @@ class Worker(Candidate):
 # -- before a run ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [0, 2])
-def test_run_is_saved_and_published_before_it_starts(size: int) -> None:
+@pytest.mark.parametrize(("size", "poll_ms"), [(0, 0), (2, 2)])
+def test_run_is_saved_and_published_before_it_starts(size: int, poll_ms: int) -> None:
     node = Worker(size).start()
-    record = build_record(Outcome.RUNNING, token=node.token, started_ms=NOW_MS + 700, owed_ms=NOW_MS + 700)
+    started_ms = NOW_MS + 700 + poll_ms
+    record = build_record(Outcome.RUNNING, token=node.token, started_ms=started_ms, owed_ms=started_ms)
     assert node.published == node.disk == {ROLE: record}
     assert node.list_effects(StartRun) == [StartRun(ROLE, node.token, NOW_MS, 1)]
     node.finish(Outcome.SUCCEEDED)

@@ -66,7 +66,7 @@ def test_first_claim_has_a_token_from_the_clock() -> None:
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("end", [{"STATUS": "shutdown,true"}, {"LEADERSHIP": ""}, {"LEADERSHIP": "", "role": ROLE}])
-def test_successor_of_a_leader_that_gave_up_needs_no_poll(end: dict[str, str], *, is_late: bool) -> None:
+def test_successor_of_a_leader_that_gave_up_needs_only_replies(end: dict[str, str], *, is_late: bool) -> None:
     node = Candidate(3) if is_late else create_candidate(3)
     node.opinion = Liveness.ALIVE
     node.learn_claim(A, Claim(HIGH, 5))
@@ -74,15 +74,17 @@ def test_successor_of_a_leader_that_gave_up_needs_no_poll(end: dict[str, str], *
     node.run(5)
     assert (node.claim, node.token, node.list_effects(Warn)) == (None, 0, [])
     node.learn(A, HEALTH="not_serving,", **end)
+    assert wait_for_claim(node) == 0
     assert node.token > HIGH
 
 
-def test_successor_of_a_restarted_leader_needs_no_poll() -> None:
+def test_successor_of_a_restarted_leader_needs_only_replies() -> None:
     node = create_candidate(3)
+    node.opinion = Liveness.ALIVE
     node.learn_claim(A, Claim(5, 5))
     node.apply(A, generation=GENERATION + 2)
     node.handle(TimerDue())
-    assert node.token
+    assert wait_for_claim(node) == 0
 
 
 @pytest.mark.parametrize(("opinion", "seconds"), [(Liveness.DOWN, 0), (Liveness.ALIVE, math.inf)])

@@ -230,6 +230,36 @@ async def test_survivors_lead_a_minute_after_most_hosts_are_lost(cluster: Member
     await cluster.heal()
 
 
+@cluster_of(5, metadata=WORKERS)
+async def test_smaller_side_fills_no_vacancy_before_it_has_noticed_the_partition(cluster: Members) -> None:
+    old, _ = await elect(cluster)
+    other, *majority = (node for node in cluster.nodes if node is not old)
+    for node in majority:
+        node.set_health(serving=False)  # The smaller side then has the first candidate in line.
+    await asyncio.sleep(1)
+    cluster.split([old, other], majority)
+    old.set_health(serving=False)
+    for _ in range(500):
+        await asyncio.sleep(0.1)
+        assert list_claims(cluster) == []
+    await cluster.heal()
+    assert (await elect(cluster))[0] is other
+
+
+@cluster_of(5)
+async def test_candidate_that_reaches_most_members_only_through_a_relay_leads_after_a_minute(cluster: Members) -> None:
+    candidate, _, *others = cluster.nodes
+    for other in others:
+        cluster.network.cut(candidate.endpoint, other.endpoint)
+    await candidate.publish(dict(WORKERS))
+    await asyncio.sleep(58)
+    assert list_claims(cluster) == []
+    await asyncio.sleep(10)
+    (claim,) = list_claims(cluster)
+    await assert_leader_stays(cluster, candidate, claim.token, 10)
+    await cluster.heal()
+
+
 @cluster_of(7, metadata=WORKERS)
 async def test_members_that_have_exited_do_not_count_against_the_rest(cluster: Members) -> None:
     leader, token = await elect(cluster)
