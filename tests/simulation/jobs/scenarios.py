@@ -146,6 +146,9 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
         # These members cannot distinguish their situation from the loss of all others.
         if kind == "firewall" or (seconds >= GRACE_SECONDS and kind in ("isolate", "deafen", "mute")):
             may_lead |= {victim.endpoint for victim in victims}
+        if kind in ("kill", "stop"):
+            # Members that exit do not count, so earlier victims that still miss the leader could be half of the rest.
+            await _wait_for_leader(world)
         await _disturb(world, kind, victims, seconds)
         await asyncio.sleep(rng.choice([0.5, 2.0, 5.0]))
         # The next fault could make the sides of two leaders equal, and the higher token would then rightly win.
