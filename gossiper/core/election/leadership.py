@@ -7,8 +7,8 @@ invariants hold:
 1. Only a running claimant is named as the leader of a role.
 2. A token is constant for its whole tenure, and is higher than every token that its claimant had seen for the role. A
    store that keeps the highest token therefore never returns to a tenure after it has accepted a higher one.
-3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. It first asks
-   the recent members, half of which must agree (see ``poll``).
+3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. It must first
+   win a poll of the recent members (see ``poll``).
 4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
 5. A claimant that meets a higher ballot withdraws, unless that claim's side is less than half of the members.
    It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.

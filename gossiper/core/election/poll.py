@@ -5,11 +5,11 @@ which of them have merely exited, and learns of them again in any order. These i
 
 1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. A member that has stopped,
    or whose host refuses connections, is no voter.
-2. Every claim of a vacant role needs replies from half of the voters. If the last leader is silent, they must say that
-   it is not alive. Otherwise they must be alive themselves.
-3. A leader stays while half of the voters are alive or reply.
-4. A poll waits for replies for ``GRACE_INTERVALS``. Members that only a relay reaches stay alive but never reply, and
-   must not keep a role vacant for ever.
+2. A poll is won if at least half of the voters support this node, which is one of them. Against a silent leader, a
+   supporter replies that the leader is not alive. For any other vacancy, it is alive and replies. For a leader that
+   wants to stay, it is alive or replies.
+3. Members that only a relay reaches stay alive but never reply, and must not keep a role vacant for ever. After
+   ``GRACE_INTERVALS``, a poll about a silent leader leaves them out, and any other poll counts them as supporters.
 
 Sources: Raft's pre-vote (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6), and the keep-majority
 strategy of Akka's split brain resolver.
@@ -66,6 +66,9 @@ class _Poll:
     answers: dict[Member, _Answer] = field(default_factory=dict)
     ask_at: dict[Member, float] = field(default_factory=dict)
 
+    def find_members(self, *answers: _Answer) -> set[Member]:
+        return {member for member, answer in self.answers.items() if answer in answers}
+
 
 class Polls:
     """The polls in progress. A poll lasts for as long as :meth:`tally` is called before each :meth:`send`."""
@@ -82,18 +85,25 @@ class Polls:
 
     def tally(self, subject: Member, *, is_leader: bool) -> Tally:
         """Return the state of the poll about a silent leader or about this node, and keep that poll running."""
-        now, is_local = self._state.now.monotonic, subject is self._state.table.local
-        members = self._list_recent_members()
-        alive_count = sum(member.is_alive for member in members)
-        # A healthy leader sends nothing.
-        if is_leader and (tally := Tally(1 + alive_count, 1 + len(members))).is_won:
-            return tally
+        now, members = self._state.now.monotonic, self._list_recent_members()
+        local_tally = Tally(1 + sum(member.is_alive for member in members), 1 + len(members))
+        if is_leader and local_tally.is_won:  # A healthy leader sends nothing.
+            return local_tally
         self._needed_subjects.add(subject.endpoint)
         poll = self._polls.setdefault(subject.endpoint, _Poll(now))
-        voters = [member for member in members if self._is_voter(member, poll, is_local=is_local)]
-        supporters = [
-            member for member in voters if self._supports(member, poll, is_local=is_local, is_leader=is_leader)
-        ]
+        voters = {member for member in members if poll.answers.get(member) is not _Answer.EXITED}
+        alive = {member for member in voters if member.is_alive}
+        replying = voters & poll.find_members(_Answer.SUBJECT_IS_ALIVE, _Answer.SUBJECT_IS_DOWN)
+        is_overdue = now - poll.started_at >= self._grace_seconds
+        if subject is not self._state.table.local:
+            supporters = voters & poll.find_members(_Answer.SUBJECT_IS_DOWN)
+            voters = replying if is_overdue else voters
+        elif is_leader:
+            # A member on probation replies although it is down. It must not cost the leader its majority.
+            supporters = alive | replying
+        else:
+            # A candidate that has not yet noticed a partition must not take the role that a leader on its side gave up.
+            supporters = alive if is_overdue else alive & replying
         return Tally(1 + len(supporters), 1 + len(voters), now - poll.started_at)
 
     def count_side(self, subject: Member) -> int:
@@ -105,29 +115,21 @@ class Polls:
     def _list_recent_members(self) -> list[Member]:
         """Return the peers that are or recently were alive, starting with the former."""
         peers, since = self._state.peers, self._state.now.monotonic - self._grace_seconds
-        silent_members = [member for member in peers.absent if member.was_alive and member.down_at > since]
+        silent_members = [member for member in peers.absent if self._estimate_alive_until(member) > since]
         members = dict.fromkeys((*peers.live, *peers.investigations, *silent_members))
         return [member for member in members if member.status in MEMBER_STATUSES]
 
-    def _is_voter(self, member: Member, poll: _Poll, *, is_local: bool) -> bool:
-        answer = poll.answers.get(member, _Answer.NONE)
-        if answer is _Answer.NONE and not is_local:
-            return not self._is_overdue(poll)
-        return answer is not _Answer.EXITED
-
-    def _supports(self, member: Member, poll: _Poll, *, is_local: bool, is_leader: bool) -> bool:
-        answer = poll.answers.get(member, _Answer.NONE)
-        if not is_local:
-            return answer is _Answer.SUBJECT_IS_DOWN
-        has_replied = answer is not _Answer.NONE
-        if is_leader:
-            # A member on probation replies although it is down. It must not cost the leader its majority.
-            return member.is_alive or has_replied
-        # A candidate that has not yet noticed a partition must not take the role that a leader on its side gave up.
-        return member.is_alive and (has_replied or self._is_overdue(poll))
-
-    def _is_overdue(self, poll: _Poll) -> bool:
-        return self._state.now.monotonic - poll.started_at >= self._grace_seconds
+    def _estimate_alive_until(self, member: Member) -> float:
+        """Return the monotonic time until which an absent member was alive, for this node or for its peers."""
+        if member.was_alive:
+            return member.down_at
+        if not member.is_confirmed:
+            return NEVER
+        # A node that starts during a partition must count the other side, which it knows only from gossip.
+        now = self._state.now
+        convicted_at = now.monotonic - (now.wall - member.convicted_seconds)
+        # Neither a clock that is ahead nor the calls of an unreachable member may keep it a voter for ever.
+        return min(max(convicted_at, member.running_at), member.known_since)
 
     def record_outcome(self, event: ReplyReceived | SendFailed, subject: str) -> None:
         """Record the reply to a request about ``subject``, or its failure."""

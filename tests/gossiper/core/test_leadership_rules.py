@@ -188,6 +188,15 @@ def test_replies_of_members_that_are_down_count_only_for_a_leader(*, is_leader: 
     assert (node.leadership.may_start_work(ROLE), node.leadership.has_undelivered_resignation) == (is_leader, False)
 
 
+@pytest.mark.parametrize(("verdict", "seconds"), [(2, 120), (0, 1)])
+def test_members_known_only_from_gossip_count_if_confirmed_and_never_for_longer(verdict: int, seconds: int) -> None:
+    node = create_candidate()
+    node.silent.update((A, B))
+    for peer in (A, B):
+        node.apply(peer, {"STATUS": "NORMAL"}, verdict=verdict, convicted_seconds=int(WALL) + 600)
+    assert seconds <= wait_for_claim(node, 130) <= seconds + 2
+
+
 def test_leader_needs_min_members() -> None:
     node = create_leader(1, min_members=2)
     node.lose(A)

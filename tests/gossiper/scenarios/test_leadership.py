@@ -246,6 +246,25 @@ async def test_smaller_side_fills_no_vacancy_before_it_has_noticed_the_partition
     assert (await elect(cluster))[0] is other
 
 
+@pytest.mark.parametrize("seconds", [6, 15, 45, 90])
+@cluster_of(5, metadata=WORKERS)
+async def test_restart_on_the_smaller_side_neither_shortens_nor_extends_the_minute(
+    cluster: Members, seconds: int
+) -> None:
+    leader, token = await elect(cluster)
+    restarted, observer, *others = (node for node in cluster.nodes if node is not leader)
+    await observer.publish({"role": "observer"})
+    cluster.split([restarted, observer], [leader, *others])
+    split_at = now()
+    await asyncio.sleep(seconds)
+    await cluster.stop(restarted)
+    await cluster.start_node(restarted.endpoint, seeds=(observer.endpoint,))
+    await assert_leader_stays(cluster, leader, token, int(split_at + 60 - now()))
+    await asyncio.sleep(15)
+    assert restarted.endpoint in {claim.endpoint for claim in list_claims(cluster)}
+    await cluster.heal()
+
+
 @cluster_of(5)
 async def test_candidate_that_reaches_most_members_only_through_a_relay_leads_after_a_minute(cluster: Members) -> None:
     candidate, _, *others = cluster.nodes
