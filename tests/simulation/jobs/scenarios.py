@@ -147,7 +147,8 @@ async def _disturb_followers(world: World, runs: Runs, rng: Random) -> None:
         if kind == "firewall" or (seconds >= GRACE_SECONDS and kind in ("isolate", "deafen", "mute")):
             may_lead |= {victim.endpoint for victim in victims}
         if kind in ("kill", "stop"):
-            # Members that exit do not count, so earlier victims that still miss the leader could be half of the rest.
+            # Members that exit do not count, so earlier victims that still suspect the leader could count as half.
+            await asyncio.sleep(_SETTLE_SECONDS)
             await _wait_for_leader(world)
         await _disturb(world, kind, victims, seconds)
         await asyncio.sleep(rng.choice([0.5, 2.0, 5.0]))
