@@ -115,7 +115,8 @@ class Leadership:
         self._claims: dict[str, dict[Member, Claim]] = {}
         """The claim of each peer that is a candidate, by role."""
         self._last_leaders: dict[str, Member] = {}
-        self._has_majority = True
+        self._minority_since = math.inf
+        """The time since which this node leads with the support of fewer than half of the recent members."""
         self._needs_step = True
         state.peers.is_irreplaceable = self._is_irreplaceable
 
@@ -137,7 +138,8 @@ class Leadership:
 
     def may_start_work(self, role: str) -> bool:
         """Return True if this node leads ``role``, and is not about to resign or to change its token."""
-        if not (self.get_token(role) and self._has_majority and self._is_serving(self._state.table.local)):
+        has_majority = self._minority_since == math.inf
+        if not (self.get_token(role) and has_majority and self._is_serving(self._state.table.local)):
             return False
         candidacy = self._candidacies[role]
         # When a partition heals, the claim of a successor can arrive before that member is alive again.
@@ -332,12 +334,14 @@ class Leadership:
         return member.status == Status.NORMAL and self._state.table.get_view(member).serving
 
     def _check_majority(self) -> str | None:
-        tally = self._polls.tally(self._state.table.local, is_leader=True)
-        self._has_majority = tally.is_won
-        # The missing members may only have exited, which the first answers show.
-        started_at = self._state.now.monotonic - tally.age_seconds
+        tally = self._polls.tally_leader()
+        if tally.is_won:
+            self._minority_since = math.inf
+            return None
+        self._minority_since = min(self._minority_since, self._state.now.monotonic)
+        # The missing members may only have exited or restarted, which their answers show.
         wait_seconds = to_wait_seconds(POLL_WAIT_INTERVALS, self._interval_seconds)
-        if tally.is_won or not self.timer.has_come(started_at + wait_seconds):
+        if not self.timer.has_come(self._minority_since + wait_seconds):
             return None
         return f"it reaches only {tally.supporters} of the {tally.voters} recent members"
 
@@ -377,9 +381,9 @@ class Leadership:
         if not self.timer.has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
-        if not self._polls.tally(subject, is_leader=False).is_won:
+        if not self._polls.tally_candidate(subject).is_won:
             return []
-        self._has_majority = True
+        self._minority_since = math.inf
         return self._claim(role, candidacy, self._polls.count_side(subject))
 
     def _find_silent_leader(self, role: str) -> Member | None:

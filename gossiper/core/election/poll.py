@@ -4,12 +4,12 @@ The local view cannot answer that. A node that is cut off takes several seconds 
 which of them have merely exited, and learns of them again in any order. These invariants hold:
 
 1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. A member that has stopped,
-   or whose host refuses connections, is no voter.
-2. A poll is won if at least half of the voters support this node, which is one of them. Against a silent leader, a
-   supporter replies that the leader is not alive. For any other vacancy, it is alive and replies. For a leader that
-   wants to stay, it is alive or replies.
-3. Members that only a relay reaches stay alive but never reply, and must not keep a role vacant for ever. After
-   ``GRACE_INTERVALS``, a poll about a silent leader leaves them out, and any other poll counts them as supporters.
+   or whose host refuses connections, is no voter. One that has restarted still is.
+2. A poll is won with the support of at least half of the voters, including this node.
+3. A voter supports a leader if it is alive *or* replies.
+4. A voter supports a candidate if it is alive *and* replies, unless it says that the silent leader is alive.
+5. After ``GRACE_INTERVALS``, a candidate leaves out the voters that are alive but do not reply. Members that only a
+   relay reaches must not keep a role vacant for ever.
 
 Sources: Raft's pre-vote (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6), and the keep-majority
 strategy of Akka's split brain resolver.
@@ -52,7 +52,6 @@ class Tally(NamedTuple):
 
     supporters: int
     voters: int
-    age_seconds: float = 0.0
 
     @property
     def is_won(self) -> bool:
@@ -66,12 +65,9 @@ class _Poll:
     answers: dict[Member, _Answer] = field(default_factory=dict)
     ask_at: dict[Member, float] = field(default_factory=dict)
 
-    def find_members(self, *answers: _Answer) -> set[Member]:
-        return {member for member, answer in self.answers.items() if answer in answers}
-
 
 class Polls:
-    """The polls in progress. A poll lasts for as long as :meth:`tally` is called before each :meth:`send`."""
+    """The polls in progress. A poll lasts for as long as it is tallied before each :meth:`send`."""
 
     def __init__(self, state: ClusterState, timer: Timer) -> None:
         self._state, self._timer = state, timer
@@ -83,28 +79,37 @@ class Polls:
         self._in_flight: dict[tuple[str, str], tuple[_Poll, Member]] = {}
         """The poll and the voter of each request, by the endpoints of the subject and the voter."""
 
-    def tally(self, subject: Member, *, is_leader: bool) -> Tally:
-        """Return the state of the poll about a silent leader or about this node, and keep that poll running."""
-        now, members = self._state.now.monotonic, self._list_recent_members()
-        local_tally = Tally(1 + sum(member.is_alive for member in members), 1 + len(members))
-        if is_leader and local_tally.is_won:  # A healthy leader sends nothing.
-            return local_tally
+    def tally_leader(self) -> Tally:
+        """Return the support for this node as a leader. A healthy leader sends nothing."""
+        members = self._list_recent_members()
+        tally = Tally(1 + sum(member.is_alive for member in members), 1 + len(members))
+        if tally.is_won:
+            return tally
+        answers = self._collect_answers(self._state.table.local)
+        # A member on probation replies although it is down. It must not cost the leader its majority.
+        supporters = [member for member, answer in answers.items() if member.is_alive or answer is not _Answer.NONE]
+        return Tally(1 + len(supporters), 1 + len(answers))
+
+    def tally_candidate(self, subject: Member) -> Tally:
+        """Return the support for a claim. ``subject`` is the silent leader, or this node if there is none."""
+        answers = self._collect_answers(subject)
+        # A member that is down may know of a successor on the other side of a partition that is healing.
+        live_answers = [answer for member, answer in answers.items() if member.is_alive]
+        # Only replies count, because this node may not have noticed a partition yet.
+        supporter_count = live_answers.count(_Answer.SUBJECT_IS_DOWN)
+        if subject is self._state.table.local:
+            supporter_count += live_answers.count(_Answer.SUBJECT_IS_ALIVE)
+        voter_count = len(answers)
+        if self._timer.has_come(self._polls[subject.endpoint].started_at + self._grace_seconds):
+            voter_count -= live_answers.count(_Answer.NONE)
+        return Tally(1 + supporter_count, 1 + voter_count)
+
+    def _collect_answers(self, subject: Member) -> dict[Member, _Answer]:
+        """Return the latest answer of each other voter, and keep the poll about ``subject`` running."""
         self._needed_subjects.add(subject.endpoint)
-        poll = self._polls.setdefault(subject.endpoint, _Poll(now))
-        voters = {member for member in members if poll.answers.get(member) is not _Answer.EXITED}
-        alive = {member for member in voters if member.is_alive}
-        replying = voters & poll.find_members(_Answer.SUBJECT_IS_ALIVE, _Answer.SUBJECT_IS_DOWN)
-        is_overdue = now - poll.started_at >= self._grace_seconds
-        if subject is not self._state.table.local:
-            supporters = voters & poll.find_members(_Answer.SUBJECT_IS_DOWN)
-            voters = replying if is_overdue else voters
-        elif is_leader:
-            # A member on probation replies although it is down. It must not cost the leader its majority.
-            supporters = alive | replying
-        else:
-            # A candidate that has not yet noticed a partition must not take the role that a leader on its side gave up.
-            supporters = alive if is_overdue else alive & replying
-        return Tally(1 + len(supporters), 1 + len(voters), now - poll.started_at)
+        poll = self._polls.setdefault(subject.endpoint, _Poll(self._state.now.monotonic))
+        answers = {member: poll.answers.get(member, _Answer.NONE) for member in self._list_recent_members()}
+        return {member: answer for member, answer in answers.items() if answer is not _Answer.EXITED}
 
     def count_side(self, subject: Member) -> int:
         """Return the number of members that are alive and have not failed to answer about ``subject``."""
@@ -170,7 +175,7 @@ def _read_answer(event: ReplyReceived | SendFailed, member: Member) -> _Answer:
     reply = event.reply
     if not isinstance(reply, ViewReply) or reply.opinion is None:
         return _Answer.NONE
-    if (reply.sender.endpoint, reply.sender.generation) != (member.endpoint, member.generation):
+    if reply.sender.endpoint != member.endpoint:
         return _Answer.EXITED
     is_alive = reply.opinion.liveness in (Liveness.ALIVE, Liveness.SUSPECT)
     return _Answer.SUBJECT_IS_ALIVE if is_alive else _Answer.SUBJECT_IS_DOWN

@@ -10,6 +10,7 @@ from members import DROP_FAULT, Members, cluster_of
 from gossiper import AsyncGossiper, Leader, LeaderChanged
 from gossiper.core.roles import parse_claims
 from gossiper.limits import TOKEN_MAX
+from gossiper.testing import Crossing, Fault
 
 ROLE = "worker"
 WORKERS = (("role", ROLE),)
@@ -263,6 +264,44 @@ async def test_restart_on_the_smaller_side_neither_shortens_nor_extends_the_minu
     await asyncio.sleep(15)
     assert restarted.endpoint in {claim.endpoint for claim in list_claims(cluster)}
     await cluster.heal()
+
+
+@pytest.mark.parametrize("is_restarted", [True, False])
+@cluster_of(7, metadata=WORKERS)
+async def test_first_replies_after_a_partition_do_not_elect_the_smaller_side(
+    cluster: Members, *, is_restarted: bool
+) -> None:
+    old, _ = await elect(cluster)
+    followers = [node for node in cluster.nodes if node is not old]
+    minority_size = 3 if is_restarted else 2
+    cluster.split(followers[:minority_size], [old, *followers[minority_size:]])
+    await asyncio.sleep(15)
+    await cluster.stop(old)
+    if is_restarted:
+        await cluster.start_node(old.endpoint, seeds=(followers[-1].endpoint,))
+    await asyncio.sleep(10)
+    (claim,) = list_claims(cluster)
+    minority = {node.endpoint for node in followers[:minority_size]}
+
+    def pass_only_polls(crossing: Crossing) -> Fault | None:
+        is_across = (crossing.origin in minority) != (crossing.destination in minority)
+        return DROP_FAULT if is_across and crossing.method != "view_request" else None
+
+    cluster.network.heal_all()
+    cluster.network.faults = pass_only_polls
+    await assert_leader_stays(cluster, cluster.node(claim.endpoint), claim.token, 10)
+    await cluster.heal()
+
+
+@cluster_of(5, metadata=WORKERS)
+async def test_leader_stays_when_all_followers_return_from_a_crash(cluster: Members) -> None:
+    leader, token = await elect(cluster)
+    followers = [node for node in cluster.nodes if node is not leader]
+    for node in followers:
+        await cluster.kill(node)
+    await asyncio.sleep(12)
+    await asyncio.gather(*(cluster.start_node(node.endpoint, seeds=(leader.endpoint,)) for node in followers))
+    await assert_leader_stays(cluster, leader, token, 5)
 
 
 @cluster_of(5)
