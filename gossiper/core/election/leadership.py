@@ -7,8 +7,8 @@ invariants hold:
 1. Only a running claimant is named as the leader of a role.
 2. A token is constant for its whole tenure, and is higher than every token that its claimant had seen for the role. A
    store that keeps the highest token therefore never returns to a tenure after it has accepted a higher one.
-3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. It must first
-   win a poll of the recent members (see ``poll``).
+3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. To fill a
+   vacancy, it must win a poll of the recent members (see ``poll``).
 4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
 5. A claimant that meets a higher ballot withdraws, unless that claim's side is less than half of the members.
    It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.
@@ -116,7 +116,7 @@ class Leadership:
         """The claim of each peer that is a candidate, by role."""
         self._last_leaders: dict[str, Member] = {}
         self._minority_since = math.inf
-        """The time since which this node leads with the support of fewer than half of the recent members."""
+        """The time at which this node, as a leader, lost its majority. Any poll that it wins resets this."""
         self._needs_step = True
         state.peers.is_irreplaceable = self._is_irreplaceable
 
@@ -377,11 +377,14 @@ class Leadership:
         intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role)
         if not candidacy.highest_ballot:
             intervals += FIRST_CLAIM_DELAY_INTERVALS
-        settled_at = candidacy.returned_at + self._return_seconds
-        if not self.timer.has_come(max(candidacy.vacant_since, settled_at) + intervals * self._interval_seconds):
+        delay_seconds = intervals * self._interval_seconds
+        if not self.timer.has_come(candidacy.vacant_since + delay_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
         if not self._polls.tally_candidate(subject).is_won:
+            return []
+        # The poll continues during this wait. A flapping member would otherwise restart it for ever.
+        if not self.timer.has_come(candidacy.returned_at + self._return_seconds + delay_seconds):
             return []
         self._minority_since = math.inf
         return self._claim(role, candidacy, self._polls.count_side(subject))

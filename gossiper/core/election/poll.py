@@ -3,8 +3,9 @@
 The local view cannot answer that. A node that is cut off takes several seconds to mark its peers down, does not know
 which of them have merely exited, and learns of them again in any order. These invariants hold:
 
-1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. A member that has stopped,
-   or whose host refuses connections, is no voter. One that has restarted still is.
+1. The voters are the members that are alive, or were so less than ``GRACE_INTERVALS`` ago. This node need not have seen
+   them alive itself. A member that has stopped, or whose host refuses connections, is no voter. A reply from a later
+   generation counts for the known one.
 2. A poll is won with the support of at least half of the voters, including this node.
 3. A voter supports a leader if it is alive *or* replies.
 4. A voter supports a candidate if it is alive *and* replies, unless it says that the silent leader is alive.
@@ -31,6 +32,7 @@ from gossiper.core.timer import Timer
 from gossiper.core.versions import to_wait_seconds
 
 #: How long a silent member remains a voter. After the loss of most hosts, the survivors elect a leader this much later.
+#: A candidate waits equally long for the replies of members that are alive.
 GRACE_INTERVALS: Final = 60
 #: The maximum number of requests in flight.
 REQUESTS_IN_FLIGHT_MAX: Final = 16
@@ -85,14 +87,14 @@ class Polls:
         tally = Tally(1 + sum(member.is_alive for member in members), 1 + len(members))
         if tally.is_won:
             return tally
-        answers = self._collect_answers(self._state.table.local)
+        answers = self._continue_poll(self._state.table.local)
         # A member on probation replies although it is down. It must not cost the leader its majority.
         supporters = [member for member, answer in answers.items() if member.is_alive or answer is not _Answer.NONE]
         return Tally(1 + len(supporters), 1 + len(answers))
 
     def tally_candidate(self, subject: Member) -> Tally:
         """Return the support for a claim. ``subject`` is the silent leader, or this node if there is none."""
-        answers = self._collect_answers(subject)
+        answers = self._continue_poll(subject)
         # A member that is down may know of a successor on the other side of a partition that is healing.
         live_answers = [answer for member, answer in answers.items() if member.is_alive]
         # Only replies count, because this node may not have noticed a partition yet.
@@ -104,8 +106,8 @@ class Polls:
             voter_count -= live_answers.count(_Answer.NONE)
         return Tally(1 + supporter_count, 1 + voter_count)
 
-    def _collect_answers(self, subject: Member) -> dict[Member, _Answer]:
-        """Return the latest answer of each other voter, and keep the poll about ``subject`` running."""
+    def _continue_poll(self, subject: Member) -> dict[Member, _Answer]:
+        """Start the poll about ``subject`` or keep it running, and return the latest answer of each other voter."""
         self._needed_subjects.add(subject.endpoint)
         poll = self._polls.setdefault(subject.endpoint, _Poll(self._state.now.monotonic))
         answers = {member: poll.answers.get(member, _Answer.NONE) for member in self._list_recent_members()}
@@ -133,7 +135,7 @@ class Polls:
         # A node that starts during a partition must count the other side, which it knows only from gossip.
         now = self._state.now
         convicted_at = now.monotonic - (now.wall - member.convicted_seconds)
-        # Neither a clock that is ahead nor the calls of an unreachable member may keep it a voter for ever.
+        # The calls of a member that nobody can reach must not keep it a voter for ever.
         return min(max(convicted_at, member.running_at), member.known_since)
 
     def record_outcome(self, event: ReplyReceived | SendFailed, subject: str) -> None:

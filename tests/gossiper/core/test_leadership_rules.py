@@ -193,8 +193,14 @@ def test_members_known_only_from_gossip_count_if_confirmed_and_never_for_longer(
     node = create_candidate()
     node.silent.update((A, B))
     for peer in (A, B):
-        node.apply(peer, {"STATUS": "NORMAL"}, verdict=verdict, convicted_seconds=int(WALL) + 600)
-    assert seconds <= wait_for_claim(node, 130) <= seconds + 2
+        node.apply(peer, {"STATUS": "NORMAL"}, verdict=verdict, convicted_seconds=int(WALL))
+
+    def has_claimed_despite_calls() -> bool:
+        for peer in (A, B):
+            node.state.peers.record_call(node.get_member(peer))
+        return bool(node.token)
+
+    assert seconds <= node.run_until(has_claimed_despite_calls, 130) <= seconds + 2
 
 
 def test_leader_needs_min_members() -> None:

@@ -304,13 +304,17 @@ async def test_leader_stays_when_all_followers_return_from_a_crash(cluster: Memb
     await assert_leader_stays(cluster, leader, token, 5)
 
 
-@cluster_of(5)
+@cluster_of(7)
 async def test_candidate_that_reaches_most_members_only_through_a_relay_leads_after_a_minute(cluster: Members) -> None:
-    candidate, _, *others = cluster.nodes
+    candidate, _, flapping, *others = cluster.nodes
     for other in others:
         cluster.network.cut(candidate.endpoint, other.endpoint)
     await candidate.publish(dict(WORKERS))
-    await asyncio.sleep(58)
+    await asyncio.sleep(20)
+    cluster.pause(flapping)  # Its return delays a claim, but must not restart the minute.
+    await asyncio.sleep(15)
+    cluster.resume(flapping)
+    await asyncio.sleep(23)
     assert list_claims(cluster) == []
     await asyncio.sleep(10)
     (claim,) = list_claims(cluster)
