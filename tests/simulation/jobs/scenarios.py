@@ -202,7 +202,8 @@ async def _replace(world: World, machines: list[JobMachine]) -> None:
     for machine in _list_machines(world):
         machine.settings["seeds"] = tuple(other.endpoint for other in _list_machines(world))
     await asyncio.gather(*map(world.revive, successors))
-    if len(successors) > 1:
+    others = [machine for machine in _list_machines(world) if machine not in (*machines, *successors)]
+    if len(successors) > 1 or len(others) == 1:  # One of the remaining members could believe that it is alone.
         await asyncio.sleep(_OVERLAP_SECONDS)
     await asyncio.gather(*(machine.stop() for machine in machines))
     world.retired.update(machines)
