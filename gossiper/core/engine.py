@@ -334,7 +334,8 @@ class GossipEngine:
         self.scheduler.handle_events(changes)
         leader_changes, effects = self.leadership.step()
         effects += self.scheduler.step(have_leaders_changed=bool(leader_changes))
-        effects += map(self._handlers.start_exchange, self.scheduler.take_exchange_peers())
+        peers = dict.fromkeys((*self.leadership.start_introduction(), *self.scheduler.take_exchange_peers()))
+        effects += map(self._handlers.start_exchange, peers)
         return leader_changes, effects
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:

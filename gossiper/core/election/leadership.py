@@ -8,7 +8,7 @@ invariants hold:
 2. A token is constant for its whole tenure, and is higher than every token that its claimant had seen for the role. A
    store that keeps the highest token therefore never returns to a tenure after it has accepted a higher one.
 3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. To fill a
-   vacancy, it must win a poll of the recent members (see ``poll``).
+   vacancy, it must have introduced itself (see ``start_introduction``), and win a poll (see ``poll``).
 4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
 5. A claimant that meets a higher ballot withdraws, unless that claim's side is less than half of the members.
    It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.
@@ -30,6 +30,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
+from gossiper.core.dissemination.rumours import FANOUT
 from gossiper.core.effects import Count, Effect, ReplyReceived, SendFailed, Warn
 from gossiper.core.election.contact import Contact
 from gossiper.core.election.poll import Polls
@@ -49,8 +50,8 @@ from gossiper.limits import TOKEN_MAX
 TOKEN_STEP_MAX: Final = 2**20
 #: The delay per rank before a candidate claims, so that a candidate that never claims blocks nobody.
 RANK_DELAY_INTERVALS: Final = 2
-#: The further delay of the first claim for a role, in which members that start together learn of each other.
-FIRST_CLAIM_DELAY_INTERVALS: Final = 0.5
+#: How long a member that has become eligible waits for its admission to spread, and then for its digest exchanges.
+INTRODUCTION_INTERVALS: Final = 0.25
 #: The longest delay before a leader whose token the store rejects claims again. The delay doubles, because two leaders
 #: would otherwise outbid each other constantly. It is reset after a tenure of twice this length.
 RECLAIM_DELAY_INTERVALS_MAX: Final = 64
@@ -75,6 +76,9 @@ class _Candidacy:
     """The last time at which the claim of a peer raised ``highest_ballot``."""
     stored_token: int = 0
     """The highest token that the application has reported from its store."""
+    eligible_since: float = math.inf
+    introduced_at: float = math.inf
+    """The time at which this node started its introduction, if it has been eligible ever since."""
     vacant_since: float = math.inf
     """The time since which this node has been eligible and has known of no running claimant."""
     returned_at: float = NEVER
@@ -87,6 +91,11 @@ class _Candidacy:
     reclaim_delay_intervals: int = 1
     busy_until: float = NEVER
     """The time until which a run of the job keeps the role, although the member is not serving."""
+
+    @property
+    def needs_introduction(self) -> bool:
+        """Whether this node is eligible, but has not introduced itself since it became so."""
+        return self.eligible_since < math.inf and self.introduced_at == math.inf
 
 
 class Leadership:
@@ -107,6 +116,7 @@ class Leadership:
         self._phase = lifecycle.phase
         self._interval_seconds = local.interval_ms / 1000
         self._return_seconds = to_wait_seconds(RETURN_DELAY_INTERVALS, self._interval_seconds)
+        self._introduction_seconds = INTRODUCTION_INTERVALS * self._interval_seconds
         self.leaders: dict[str, Leader] = {}
         self._job_roles: set[str] = set()
         self._suspended_roles: set[str] = set()
@@ -153,6 +163,9 @@ class Leadership:
     def add_role(self, role: str) -> None:
         """Become a candidate for ``role``, because this node has a job for it."""
         self._job_roles.add(role)
+        # The job moves this node up the line, which its peers must learn first.
+        if (candidacy := self._candidacies.get(role)) is not None:
+            candidacy.eligible_since = candidacy.introduced_at = math.inf
         self._needs_step = True
 
     def set_suspended(self, role: str, *, is_suspended: bool) -> None:
@@ -254,6 +267,21 @@ class Leadership:
         self._publish_claims()
         return self._name_leaders(running_claims), effects
 
+    def start_introduction(self) -> tuple[str, ...]:
+        """Return the peers with which this node exchanges digests now, because it has recently become eligible.
+
+        Two candidates that did not know of each other would both rank themselves first, and start the same run. Rumours
+        are not enough, because a member receives none until it is admitted. Call this after :meth:`step`, which clears
+        the timer.
+        """
+        waiting = [each for each in self._candidacies.values() if each.needs_introduction]
+        if not any(self.timer.has_come(each.eligible_since + self._introduction_seconds) for each in waiting):
+            return ()
+        for candidacy in waiting:
+            candidacy.introduced_at = self._state.now.monotonic
+        self.timer.wake_at(self._state.now.monotonic + self._introduction_seconds)
+        return self._state.overlay.neighbors[:FANOUT]
+
     def _is_step_due(self) -> bool:
         is_stopping = self._local.stopped and bool(self.leaders)
         return self._needs_step or is_stopping or self.timer.has_fired or self._phase is not self._lifecycle.phase
@@ -298,6 +326,10 @@ class Leadership:
         """Apply the invariants to one role."""
         is_leader = bool(candidacy.claim.token)
         obstacle = self._find_obstacle(role, candidacy)
+        if obstacle is None:
+            candidacy.eligible_since = min(candidacy.eligible_since, self._state.now.monotonic)
+        else:
+            candidacy.eligible_since = candidacy.introduced_at = math.inf
         if obstacle is None and is_leader:
             obstacle = self._check_majority() or self._meet_rivals(candidacy, rivals)
         if obstacle is not None or (rivals and not is_leader):
@@ -374,11 +406,9 @@ class Leadership:
 
     def _fill_vacancy(self, role: str, candidacy: _Candidacy) -> list[Effect]:
         candidacy.vacant_since = min(candidacy.vacant_since, self._state.now.monotonic)
-        intervals: float = RANK_DELAY_INTERVALS * self._find_rank(role)
-        if not candidacy.highest_ballot:
-            intervals += FIRST_CLAIM_DELAY_INTERVALS
-        delay_seconds = intervals * self._interval_seconds
-        if not self.timer.has_come(candidacy.vacant_since + delay_seconds):
+        delay_seconds = RANK_DELAY_INTERVALS * self._find_rank(role) * self._interval_seconds
+        in_line_since = max(candidacy.vacant_since, candidacy.introduced_at + self._introduction_seconds)
+        if not self.timer.has_come(in_line_since + delay_seconds):
             return []
         subject = self._find_silent_leader(role) or self._state.table.local
         if not self._polls.tally_candidate(subject).is_won:

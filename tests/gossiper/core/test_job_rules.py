@@ -272,7 +272,8 @@ def test_stuck_function_suspends_the_candidacy(schedule: Schedule | None, result
     assert (node.run_until(lambda: not node.token), node.claim) == (1, None)
     node.run(2)
     node.finish(result)
-    assert (node.record.outcome, node.token > 0, node.count_warnings("timed out")) == (outcome, True, 1)
+    assert (node.record.outcome, node.count_warnings("timed out")) == (outcome, 1)
+    assert node.run_until(lambda: node.token) == 0.5
 
 
 def test_guard_ends_only_a_run_that_is_executing() -> None:

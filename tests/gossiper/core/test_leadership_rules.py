@@ -14,6 +14,7 @@ from gossiper.core.effects import (
     EngineEvent,
     HealthChangeRequested,
     HigherTokenReported,
+    JobAdded,
     LeaveRequested,
     Notify,
     Publish,
@@ -23,7 +24,7 @@ from gossiper.core.effects import (
     Warn,
 )
 from gossiper.core.events import LeaderChanged
-from gossiper.core.messages import Liveness
+from gossiper.core.messages import GossipDigestSyn, Liveness
 from gossiper.core.roles import Claim, format_rows
 from gossiper.limits import TOKEN_MAX
 
@@ -82,6 +83,7 @@ def test_successor_of_a_restarted_leader_needs_only_replies() -> None:
     node = create_candidate(3)
     node.opinion = Liveness.ALIVE
     node.learn_claim(A, Claim(5, 5))
+    node.run(1)
     node.apply(A, generation=GENERATION + 2)
     node.handle(TimerDue())
     assert wait_for_claim(node) == 0
@@ -92,8 +94,44 @@ def test_silent_leader_is_replaced_only_if_the_others_agree(opinion: Liveness, s
     node = create_candidate(3)
     node.opinion = opinion
     node.learn_claim(A, Claim(5, 5))
+    node.run(1)
     node.lose(A)
     assert wait_for_claim(node, 5) == seconds
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [Publish({"role": "other"}, 0), Publish({"role": ROLE}, 0)],
+        [HealthChangeRequested(serving=False), HealthChangeRequested(serving=True)],
+        [JobAdded(ROLE, None, math.inf)],
+    ],
+)
+def test_new_candidate_exchanges_digests_and_waits_before_it_claims(events: list[EngineEvent]) -> None:
+    node = create_candidate(3)
+    node.learn_claim(A, Claim(5, 5))
+    node.run(2)
+    since = node.seconds
+    for event in events:
+        node.handle(event)
+    node.learn(A, STATUS="shutdown,true")
+    assert wait_for_claim(node) == 1
+    exchanges = [(round(time - since, 2), peer) for time, peer, _ in node.list_sends(GossipDigestSyn, since)]
+    assert sorted(exchanges) == [(0.5, B), (0.5, C)]
+
+
+def test_stall_does_not_use_up_the_time_for_the_exchanges() -> None:
+    node = create_candidate(1)
+    node.advance(1.2)
+    assert wait_for_claim(node) == 0.5
+
+
+def test_roles_that_are_added_together_share_their_exchanges() -> None:
+    node = create_candidate(3)
+    node.run(0.01)
+    node.handle(JobAdded("other", None, math.inf))
+    node.run(0.9)
+    assert len(node.list_sends(GossipDigestSyn, 0.2)) == 3
 
 
 def test_candidate_waits_for_each_eligible_peer_that_has_the_job() -> None:
@@ -113,7 +151,7 @@ def test_order_of_candidates_is_fixed_and_ends_with_those_that_failed(passed_tok
     assert wait_for_claim(node) == seconds
 
 
-@pytest.mark.parametrize(("was_down", "seconds"), [(True, 11), (False, 1)])
+@pytest.mark.parametrize(("was_down", "seconds"), [(True, 10), (False, 1)])
 def test_claim_waits_for_the_side_of_a_member_that_returns(seconds: int, *, was_down: bool) -> None:
     node = create_candidate(2)
     node.lose(A)
@@ -263,6 +301,7 @@ def test_rejected_token_is_renewed_with_a_growing_delay() -> None:
 def test_token_never_exceeds_its_limit() -> None:
     node = create_candidate()
     node.handle(HigherTokenReported(ROLE, TOKEN_MAX))
+    node.run(1.1)
     assert (node.token, node.count_warnings("exceed")) == (0, 1)
 
 

@@ -56,8 +56,7 @@ class JobMachine(Machine):
         def observe(event: Event) -> None:
             if isinstance(event, LeaderChanged) and process.alive:
                 read_report()
-                runs.log(f"{endpoint} names {event.leader and event.leader.endpoint} as the leader")
-                runs.leader_changes.append((loop.time(), endpoint, event.leader.token if event.leader else 0))
+                runs.change_leader(endpoint, event.leader)
 
         def expect_on_disk(period: int) -> None:
             if process.alive:

@@ -11,6 +11,8 @@ These hold among all members of a connected cluster, and otherwise within each p
 
 5. A period that has succeeded is not started again.
 6. The attempts of a period have rising numbers, and start after growing delays.
+
+During deployments, which involve no fault, two members never lead at the same time.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from gossiper import Run
+from gossiper import Leader, Run
 from peerkit.metrics import Metrics
 from tests.simulation.jobs.plan import Family, Plan
 from tests.simulation.process import Process
@@ -73,6 +75,20 @@ class Runs:
         """The endpoints whose job is killing its process."""
         self.is_repaired = False
         """Whether the cause of the job's failures has been removed."""
+        self._leaders: set[str] = set()
+        """The endpoints that name themselves as the leader."""
+
+    def change_leader(self, observer: str, leader: Leader | None) -> None:
+        """Check and record that ``observer`` names another leader, or none."""
+        self.log(f"{observer} names {leader and leader.endpoint} as the leader")
+        self.leader_changes.append((asyncio.get_running_loop().time(), observer, leader.token if leader else 0))
+        if leader is not None and leader.is_local:
+            self._leaders.add(observer)
+        else:
+            self._leaders.discard(observer)
+        # Two leaders repeat a run only if one is due at that moment, which few seeds would meet.
+        if len(self._leaders) > 1 and self.plan.family is Family.DEPLOYMENTS:
+            self._report(Violation("two_leaders", f"{sorted(self._leaders)} lead a healthy cluster"))
 
     def start(self, endpoint: str, process: Process, run: Run, disk: Disk, succeeded_period: int) -> Attempt:
         """Check and record a start. ``succeeded_period`` is the latest success that the member has reported."""

@@ -19,6 +19,8 @@ from tests.simulation.world import World
 GRACE_SECONDS: Final = 60.0
 #: The time within which a silent member is marked down and replaced.
 _DETECTION_SECONDS_MAX: Final = 30.0
+#: The same with gossiped heartbeats. Phi reaches 8 after 18.4 mean intervals, and a new peer's mean starts at 2 s.
+_GOSSIPED_DETECTION_SECONDS_MAX: Final = 45.0
 #: The same for a member that receives no reply at all. It suspects itself first, and extends its timeouts.
 _LONE_DETECTION_SECONDS_MAX: Final = 60.0
 #: The time within which a healed cluster completes a run. It includes the longest probation and retry delay.
@@ -49,6 +51,10 @@ async def run_job_phases(world: World) -> None:
 
 def _get_time() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _get_detection_seconds(world: World) -> float:
+    return _DETECTION_SECONDS_MAX if world.swarm.detection == "monitors" else _GOSSIPED_DETECTION_SECONDS_MAX
 
 
 def _list_machines(world: World) -> list[JobMachine]:
@@ -202,8 +208,7 @@ async def _replace(world: World, machines: list[JobMachine]) -> None:
     for machine in _list_machines(world):
         machine.settings["seeds"] = tuple(other.endpoint for other in _list_machines(world))
     await asyncio.gather(*map(world.revive, successors))
-    others = [machine for machine in _list_machines(world) if machine not in (*machines, *successors)]
-    if len(successors) > 1 or len(others) == 1:  # One of the remaining members could believe that it is alone.
+    if len(successors) > 1:
         await asyncio.sleep(_OVERLAP_SECONDS)
     await asyncio.gather(*(machine.stop() for machine in machines))
     world.retired.update(machines)
@@ -293,7 +298,7 @@ async def _lose_leader(world: World, runs: Runs, rng: Random) -> None:
         async with _hold_outage(world, kind, [leader]):
             if rng.random() < 0.6:
                 # A leader that can still send is not marked down, and must first notice its outage by itself.
-                seconds = _LONE_DETECTION_SECONDS_MAX if kind == "deafen" else _DETECTION_SECONDS_MAX
+                seconds = _LONE_DETECTION_SECONDS_MAX if kind == "deafen" else _get_detection_seconds(world)
                 await _wait_until(lambda: runs.history[-1].token != token, seconds, "no_successor")
             await asyncio.sleep(rng.uniform(0.0, 8.0))
         await _wait_for_recovery(world, runs)
@@ -313,7 +318,7 @@ async def _lose_most_hosts(world: World, runs: Runs, rng: Random) -> None:
         await victim.crash(lose_writes=True)
     world.retired.update(victims)
     await asyncio.sleep(GRACE_SECONDS - 1.0)
-    if (last := runs.history[-1]).token != token or last.started_at > since + _DETECTION_SECONDS_MAX:
+    if (last := runs.history[-1]).token != token or last.started_at > since + _get_detection_seconds(world):
         raise Violation("minority_ran", f"{last} started before the end of the grace period")
     await _wait_until(lambda: runs.history[-1] is not last, _LONE_DETECTION_SECONDS_MAX, "no_successor")
     world.measure("seconds until survivors run", runs.history[-1].started_at - since)
