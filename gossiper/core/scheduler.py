@@ -63,7 +63,7 @@ STUCK_SECONDS: Final = 1.0
 RECOVERY_SECONDS: Final = 2.0
 #: How long an attempt waits for the disk, and then for a peer to acknowledge its record.
 RECORD_WAIT_SECONDS: Final = 2.0
-#: A new cron job runs for a period that started at most this long ago. It would otherwise run when it is deployed.
+#: A new cron job skips a period that started longer than this before it was added, or it would run when it is deployed.
 FIRST_CRON_DELAY_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000
@@ -94,6 +94,8 @@ class _Job:
     role: str
     schedule: Schedule | None
     timeout_seconds: float
+    added_at: float
+    """The monotonic time at which the application added the job."""
     period: tuple[int, int] = (0, 0)
     """The start and the end of the current period, which is cached because a cron search is slow."""
     run: _Run | None = None
@@ -143,7 +145,7 @@ class Scheduler:
         self._needs_step = True
         match event:
             case JobAdded(role, schedule, timeout_seconds):
-                self._jobs[role] = _Job(role, schedule, timeout_seconds)
+                self._jobs[role] = _Job(role, schedule, timeout_seconds, self._state.now.monotonic)
                 self._leadership.add_role(role)
             case JobsStopping():
                 self._is_stopping = True
@@ -282,7 +284,8 @@ class Scheduler:
         first = RunRecord(period_ms, 1, 0, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
         if job.schedule is None:
             return None if job.finished_token == token else _continue_after(last, first)
-        return _follow_schedule(job.schedule, last, first)
+        added_ms = now_ms - round(1000 * (self._state.now.monotonic - job.added_at))
+        return _follow_schedule(job.schedule, last, first, added_ms)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Record that an earlier leader has not finished its attempt."""
@@ -445,11 +448,11 @@ def compute_delay(last: RunRecord, period_ms: int) -> float:
     return seconds
 
 
-def _follow_schedule(schedule: Schedule, last: RunRecord | None, first: RunRecord) -> RunRecord | None:
+def _follow_schedule(schedule: Schedule, last: RunRecord | None, first: RunRecord, added_ms: int) -> RunRecord | None:
     """Return the next attempt of a periodic job, if any, given the ``first`` attempt of the current period."""
     # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
     if last is None or last.period_ms < first.period_ms < last.next_ms:
-        if isinstance(schedule, CronSchedule) and first.started_ms - first.period_ms > FIRST_CRON_DELAY_MS_MAX:
+        if isinstance(schedule, CronSchedule) and added_ms - first.period_ms > FIRST_CRON_DELAY_MS_MAX:
             return first._replace(attempt=0, outcome=Outcome.SCHEDULED)
         return first._replace(owed_ms=first.started_ms)
     if last.period_ms < first.period_ms:

@@ -212,6 +212,17 @@ def test_only_a_new_cron_job_skips_a_period_that_began_long_ago(schedule: Schedu
     assert (len(node.list_effects(StartRun)), node.record.attempt, node.record.outcome) == (attempt, attempt, outcome)
 
 
+@pytest.mark.parametrize(("minute", "run_count"), [(12, 0), (13, 1), (14, 1)])
+def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(minute: int, run_count: int) -> None:
+    node = Worker()
+    node.handle(HealthChangeRequested(serving=False))
+    node.handle(JobAdded(ROLE, CronSchedule(f"{minute} 22 * * *", UTC), math.inf))
+    node.run(150)
+    node.handle(HealthChangeRequested(serving=True))
+    node.run(2)
+    assert len(node.list_effects(StartRun)) == run_count
+
+
 @pytest.mark.parametrize(("seconds", "run_count"), [(103, 1), (104, 0)])
 def test_run_does_not_start_long_after_its_period(seconds: int, run_count: int) -> None:
     node = Worker().lead()
