@@ -63,7 +63,7 @@ STUCK_SECONDS: Final = 1.0
 RECOVERY_SECONDS: Final = 2.0
 #: How long an attempt waits for the disk, and then for a peer to acknowledge its record.
 RECORD_WAIT_SECONDS: Final = 2.0
-#: A new cron job skips a period that started longer than this before it was added, or it would run when it is deployed.
+#: How old a match may be when its cron job is added, and still run. Without a limit, each new job would run at once.
 FIRST_CRON_DELAY_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000

@@ -77,6 +77,7 @@ class _Candidacy:
     stored_token: int = 0
     """The highest token that the application has reported from its store."""
     eligible_since: float = math.inf
+    """The time at which this node became eligible, or added its job if that was later."""
     introduced_at: float = math.inf
     """The time at which this node started its introduction, if it has been eligible ever since."""
     vacant_since: float = math.inf
@@ -96,6 +97,10 @@ class _Candidacy:
     def needs_introduction(self) -> bool:
         """Whether this node is eligible, but has not introduced itself since it became so."""
         return self.eligible_since < math.inf and self.introduced_at == math.inf
+
+    def reset_introduction(self) -> None:
+        """Require another introduction, because the peers may have this node in the wrong place in line."""
+        self.eligible_since = self.introduced_at = math.inf
 
 
 class Leadership:
@@ -165,7 +170,7 @@ class Leadership:
         self._job_roles.add(role)
         # The job moves this node up the line, which its peers must learn first.
         if (candidacy := self._candidacies.get(role)) is not None:
-            candidacy.eligible_since = candidacy.introduced_at = math.inf
+            candidacy.reset_introduction()
         self._needs_step = True
 
     def set_suspended(self, role: str, *, is_suspended: bool) -> None:
@@ -271,8 +276,10 @@ class Leadership:
         """Return the peers with which this node exchanges digests now, because it has recently become eligible.
 
         Two candidates that did not know of each other would both rank themselves first, and start the same run. Rumours
-        are not enough, because a member receives none until it is admitted. Call this after :meth:`step`, which clears
-        the timer.
+        are not enough, because a member receives none until it is admitted. All waiting roles share the exchanges of
+        the first. The replies get a fixed time, so that a silent peer delays nothing.
+
+        Call this after :meth:`step`, which clears the timer.
         """
         waiting = [each for each in self._candidacies.values() if each.needs_introduction]
         if not any(self.timer.has_come(each.eligible_since + self._introduction_seconds) for each in waiting):
@@ -329,7 +336,7 @@ class Leadership:
         if obstacle is None:
             candidacy.eligible_since = min(candidacy.eligible_since, self._state.now.monotonic)
         else:
-            candidacy.eligible_since = candidacy.introduced_at = math.inf
+            candidacy.reset_introduction()
         if obstacle is None and is_leader:
             obstacle = self._check_majority() or self._meet_rivals(candidacy, rivals)
         if obstacle is not None or (rivals and not is_leader):

@@ -213,8 +213,11 @@ def test_only_a_new_cron_job_skips_a_period_that_began_long_ago(schedule: Schedu
 
 
 @pytest.mark.parametrize(("minute", "run_count"), [(12, 0), (13, 1), (14, 1)])
-def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(minute: int, run_count: int) -> None:
-    node = Worker()
+@pytest.mark.parametrize("saved_runs", [{}, {ROLE: build_record(Outcome.SUCCEEDED, -9, next_ms=NOW_MS + PERIOD_MS)}])
+def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(
+    minute: int, run_count: int, saved_runs: dict[str, RunRecord]
+) -> None:
+    node = Worker(saved_runs=saved_runs)
     node.handle(HealthChangeRequested(serving=False))
     node.handle(JobAdded(ROLE, CronSchedule(f"{minute} 22 * * *", UTC), math.inf))
     node.run(150)
