@@ -245,7 +245,9 @@ class Scheduler:
             return []
         if attempt.outcome == Outcome.SCHEDULED:
             self.records.merge({job.role: attempt})
-            return []
+            # Only leaders write records, so another member may have had this schedule in time for the match.
+            text = f"the job {job.role!r} has a new schedule, and starts after its match of {_format_period(attempt)}"
+            return [Warn(None, text)]
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
         self.timer.wake_at(job.run.deadline)

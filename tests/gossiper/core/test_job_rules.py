@@ -224,6 +224,7 @@ def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(
     node.handle(HealthChangeRequested(serving=True))
     node.run(2)
     assert len(node.list_effects(StartRun)) == run_count
+    assert node.count_warnings(f"22:{minute}:00") == 1 - run_count
 
 
 @pytest.mark.parametrize(("seconds", "run_count"), [(103, 1), (104, 0)])
