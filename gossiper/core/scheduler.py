@@ -298,7 +298,7 @@ class Scheduler:
 
     def _report_missed_periods(self, job: _Job, last: RunRecord | None) -> list[Effect]:
         period_ms = job.period[0]
-        if job.schedule is None or last is None or not last.next_ms or last.period_ms == period_ms:
+        if job.schedule is None or last is None or not last.next_ms or last.period_ms >= period_ms:
             return []
         effects = [] if last.is_settled else _report_abandonment(job.role, last)
         starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.next_ms - 1))
@@ -460,9 +460,12 @@ def _follow_schedule(schedule: Schedule, last: RunRecord | None, first: RunRecor
     if last.period_ms < first.period_ms:
         is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
         return first._replace(owed_ms=last.owed_ms) if is_owed else first
-    if last.period_ms > first.period_ms or last.is_settled:
+    # A job that had no schedule before may have made any number of attempts. A lost one must still be recorded.
+    is_exhausted = last.attempt > len(RETRY_SECONDS) and last.outcome != Outcome.RUNNING
+    if last.period_ms >= first.next_ms or last.is_settled or is_exhausted:
         return None
-    return first._replace(attempt=last.attempt + 1, owed_ms=last.owed_ms)
+    # A period of an earlier schedule that starts inside the current one stands for it, and keeps its attempts.
+    return first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
 
 
 def _continue_after(last: RunRecord | None, first: RunRecord) -> RunRecord:

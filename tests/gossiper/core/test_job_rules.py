@@ -178,6 +178,10 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
         (build_record(Outcome.FAILED, token=TOKEN_MAX, started_ms=NOW_MS + 2000), 0, {"attempt": 2}),
         (build_record(Outcome.FAILED, started_ms=NOW_MS + 2000), 9.3, {"attempt": 2}),
         # The schedule has changed.
+        (build_record(Outcome.FAILED, period_ms=NOW_MS + 9, next_ms=0, attempt=5), math.inf, {"attempt": 5}),
+        (build_record(Outcome.FAILED, period_ms=NOW_MS + 9), 9.3, {"period_ms": NOW_MS + 9, "attempt": 2}),
+        (build_record(Outcome.RUNNING, period_ms=NOW_MS + 9), 10, {"period_ms": NOW_MS + 9, "attempt": 2}),
+        (build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 9), math.inf, {"attempt": 1}),
         (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 9), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
         (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 700}),
         (build_record(Outcome.SUCCEEDED, -1, next_ms=0), 0, {"owed_ms": NOW_MS}),
@@ -188,6 +192,7 @@ def test_leader_continues_from_the_last_record(last: RunRecord, seconds: float, 
     assert node.wait_for_run() == seconds
     assert node.record == node.record._replace(**fields)
     assert (node.count_warnings("lost"), node.count_warnings("skipped")) == (last.outcome == Outcome.RUNNING, 0)
+    assert node.record.attempt != 2 or not node.count_warnings("abandoned")
 
 
 @pytest.mark.parametrize(("outcome", "abandoned_count"), [(Outcome.SUCCEEDED, 0), (Outcome.FAILED, 1)])
