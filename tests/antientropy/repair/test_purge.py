@@ -101,19 +101,20 @@ async def test_equal_replica_is_not_marked_repaired_while_another_differs() -> N
         version = delete_on_all_replicas(cluster)
         stores[2].apply([Row(b"key100", version, b"", deleted=True)], from_repair=True)
         initial = [node.service.peer_service.watermarks["kv"].read().repaired for node in cluster.nodes]
-        is_unchanged: list[bool] = []
+        # A watermark may fall: a new replica adopts that of a peer that started in an earlier step of the clock.
+        is_raised: list[bool] = []
 
         def check_watermarks(crossing: Crossing) -> None:
             if not cluster.is_converged():
-                is_unchanged.extend(
-                    bool((node.service.peer_service.watermarks["kv"].read().repaired == repaired).all())
+                is_raised.extend(
+                    bool((node.service.peer_service.watermarks["kv"].read().repaired > repaired).any())
                     for node, repaired in zip(cluster.nodes, initial, strict=True)
                 )
 
         cluster.clock.offset_seconds += 120
         cluster.network.faults = check_watermarks
         assert (await run_repair(cluster[0]))[-1].statistics.rows_moved == 2
-        assert set(is_unchanged) == {True}
+        assert set(is_raised) == {False}
         watermarks = [node.service.peer_service.watermarks["kv"].read() for node in cluster.nodes]
         assert all(entry.repaired.min() > max(version, initial[0].max()) for entry in watermarks)
 
