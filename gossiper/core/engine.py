@@ -334,8 +334,7 @@ class GossipEngine:
         self.scheduler.handle_events(changes)
         leader_changes, effects = self.leadership.step()
         effects += self.scheduler.step(have_leaders_changed=bool(leader_changes))
-        peers = dict.fromkeys((*self.leadership.start_introduction(), *self.scheduler.take_exchange_peers()))
-        effects += map(self._handlers.start_exchange, peers)
+        effects += map(self._handlers.start_exchange, self.leadership.contact.take_exchange_peers())
         return leader_changes, effects
 
     def _spread_changes(self, event: EngineEvent, changes: list[Event]) -> list[Effect]:

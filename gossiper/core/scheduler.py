@@ -8,6 +8,8 @@ returned. These invariants hold:
 3. A period gets at most ``len(RETRY_SECONDS) + 1`` attempts, and none after a success.
 4. The record of a run is published no later than the resignation of its leader.
 5. A run, its timeout and its guard end with the tenure.
+6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
+   It does not matter which schedule wrote the record. A current period that is left out is logged.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -22,7 +24,6 @@ from itertools import islice, takewhile
 from typing import Final
 
 from gossiper.core.application_states import ApplicationState
-from gossiper.core.dissemination.rumours import FANOUT
 from gossiper.core.effects import (
     Count,
     Effect,
@@ -67,6 +68,8 @@ RECORD_WAIT_SECONDS: Final = 2.0
 FIRST_CRON_DELAY_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000
+#: The record of a job that has never run. It names no period, so that it outranks no attempt under any schedule.
+_NO_RUN: Final = RunRecord(0, 0, 0, Outcome.SCHEDULED, 0, 0, 0, 0, 0)
 
 
 class _Stage(Enum):
@@ -98,6 +101,8 @@ class _Job:
     """The monotonic time at which the application added the job."""
     period: tuple[int, int] = (0, 0)
     """The start and the end of the current period, which is cached because a cron search is slow."""
+    left_out_ms: int = 0
+    """The start of the last period that was logged as left out."""
     run: _Run | None = None
     failure_count: int = 0
     """The number of consecutive attempts that have failed on this member."""
@@ -124,7 +129,7 @@ class Scheduler:
         self._saved = self.records.highest
         """The records that were last sent to the disk."""
         self._led_roles: set[str] = set()
-        self._needs_exchange = self._is_stopping = False
+        self._is_stopping = False
         self._exchange_at = NEVER
         self._needs_step = True
 
@@ -176,7 +181,7 @@ class Scheduler:
         """Advance the jobs, publish and save the records, and return the effects."""
         if not (self._needs_step or have_leaders_changed or self.timer.has_fired):
             return []
-        self._needs_step, self._needs_exchange = False, False
+        self._needs_step = False
         self.timer.clear()
         effects: list[Effect] = []
         for job in self._jobs.values():
@@ -189,13 +194,6 @@ class Scheduler:
             self._saved = self.records.highest
             effects.append(SaveRecords(self._saved))
         return effects
-
-    def take_exchange_peers(self) -> tuple[str, ...]:
-        """Return the peers with which this node exchanges digests now, because a run needs a current view."""
-        if not self._needs_exchange or not self.timer.has_come(self._exchange_at):
-            return ()
-        self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
-        return self._state.overlay.neighbors[:FANOUT] or self._leadership.contact.returning_peers
 
     def prepare_shutdown(self) -> list[Effect]:
         """Record the runs as interrupted, and publish that while this generation still can."""
@@ -227,67 +225,88 @@ class Scheduler:
         """Return True if the view is current, and otherwise request the exchanges that make it so."""
         if self._leadership.contact.is_view_current:
             return True
-        self._needs_step = self._needs_exchange = True
+        self._needs_step = True
+        if self.timer.has_come(self._exchange_at):
+            self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
+            self._leadership.contact.request_exchanges()
         return False
 
     # -- before a run ------------------------------------------------------------------------------------------------
 
     def _plan(self, job: _Job) -> list[Effect]:
         """Record the next attempt of a job that this node leads, if it is due."""
-        last = self._review(job)
-        attempt = self._find_next_attempt(job, last)
-        if attempt is None:
+        last = self.records.highest.get(job.role, _NO_RUN)
+        token = self._leadership.get_token(job.role)
+        start_ms, end_ms = self._update_period(job)
+        # A leader whose clock is ahead may have begun a later period already.
+        is_done = job.finished_token == token if job.schedule is None else last.period_ms >= end_ms
+        if is_done:
             return []
         # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
-        if last is not None and last.outcome == Outcome.RUNNING:
+        if last.outcome == Outcome.RUNNING:
             return self._record_loss(job, last) if self._has_current_view() else []
+        now_ms = self._state.now.wall_ms
+        first = RunRecord(start_ms, 1, 0, Outcome.RUNNING, token, end_ms, now_ms, start_ms, last.crash_count)
+        if job.schedule is None:
+            return self._begin(job, last, _continue_after(last, first))
+        if self._is_due(job, last):
+            return self._begin(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
+        effects = self._continue_period(job, last)
+        if not last.is_settled:
+            retry = first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
+            effects += self._begin(job, last, retry)
+        return effects
+
+    def _update_period(self, job: _Job) -> tuple[int, int]:
+        """Return the current period, and request a step at its end. A job without a schedule has the period (0, 0)."""
+        if job.schedule is not None:
+            now = self._state.now
+            if not job.period[0] <= now.wall_ms < job.period[1]:
+                job.period = job.schedule.find_period(now.wall_ms)
+            self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
+        return job.period
+
+    def _is_due(self, job: _Job, last: RunRecord) -> bool:
+        """Return True if the current period of a periodic job takes the place of the recorded one."""
+        now, start_ms = self._state.now, job.period[0]
+        if start_ms <= last.period_ms:
+            return False
+        if last.expects(start_ms) or not isinstance(job.schedule, CronSchedule):
+            return True
+        added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
+        return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
+
+    def _continue_period(self, job: _Job, last: RunRecord) -> list[Effect]:
+        """Let the recorded period end with the current one, and log the current one if it is not the same."""
+        start_ms, end_ms = job.period
+        # The calls of a job without a schedule must not turn into attempts that are retried.
+        # Only a record with a later period outranks them.
+        record = last if last.next_ms else _NO_RUN._replace(period_ms=last.period_ms + 1)
+        record = record._replace(token=self._leadership.get_token(job.role), next_ms=end_ms)
+        if last.next_ms != end_ms and record.order > last.order and self._has_current_view():
+            self.records.merge({job.role: record})
+        if start_ms in (last.period_ms, job.left_out_ms) or not self._has_current_view():
+            return []
+        job.left_out_ms = start_ms
+        text = f"the job {job.role!r} has a new schedule, and leaves out its period of {_format_time(start_ms)}"
+        return [Warn(None, text)]
+
+    def _begin(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[Effect]:
+        """Send ``attempt`` to the disk, unless it must still wait."""
         if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
             return []
-        if attempt.outcome == Outcome.SCHEDULED:
-            self.records.merge({job.role: attempt})
-            # Only leaders write records, so another member may have had this schedule in time for the match.
-            text = f"the job {job.role!r} has a new schedule, and starts after its match of {_format_period(attempt)}"
-            return [Warn(None, text)]
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
         self.timer.wake_at(job.run.deadline)
-        return [*self._report_missed_periods(job, last), SaveRecords({job.role: attempt})]
+        return [*self._report_missed_periods(job, last, attempt.period_ms), SaveRecords({job.role: attempt})]
 
-    def _find_start_time(self, job: _Job, last: RunRecord | None, attempt: RunRecord) -> float:
+    def _find_start_time(self, job: _Job, last: RunRecord, attempt: RunRecord) -> float:
         """Return the monotonic time before which ``attempt`` must not start."""
         # An attempt that began during this tenure under a higher token is that of a follower that was overruled. Its
         # fate says nothing about the job, and the delay could cost a short period. A token is a time in microseconds.
-        if last is None or attempt.token < min(last.token, 1000 * last.started_ms):
+        if not last.attempt or attempt.token < min(last.token, 1000 * last.started_ms):
             return NEVER
         return self.records.changed_at[job.role] + compute_delay(last, attempt.period_ms)
-
-    def _review(self, job: _Job) -> RunRecord | None:
-        """Return the last record of a job, after correcting its next period if the schedule has changed."""
-        last, token = self.records.highest.get(job.role), self._leadership.get_token(job.role)
-        if job.schedule is None:
-            return last
-        now = self._state.now
-        if not job.period[0] <= now.wall_ms < job.period[1]:
-            job.period = job.schedule.find_period(now.wall_ms)
-        self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
-        start_ms, end_ms = job.period
-        if last is None or last.token >= token or last.next_ms == end_ms:
-            return last
-        if start_ms <= last.period_ms < end_ms:
-            last = last._replace(token=token, next_ms=end_ms)
-            self.records.merge({job.role: last})
-        return last
-
-    def _find_next_attempt(self, job: _Job, last: RunRecord | None) -> RunRecord | None:
-        """Return the record of the attempt that follows ``last``, or None if the job has nothing to do."""
-        now_ms, token = self._state.now.wall_ms, self._leadership.get_token(job.role)
-        period_ms, next_ms = job.period
-        crash_count = 0 if last is None else last.crash_count
-        first = RunRecord(period_ms, 1, 0, Outcome.RUNNING, token, next_ms, now_ms, period_ms, crash_count)
-        if job.schedule is None:
-            return None if job.finished_token == token else _continue_after(last, first)
-        added_ms = now_ms - round(1000 * (self._state.now.monotonic - job.added_at))
-        return _follow_schedule(job.schedule, last, first, added_ms)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Record that an earlier leader has not finished its attempt."""
@@ -296,15 +315,14 @@ class Scheduler:
         self.timer.wake_at(self._state.now.monotonic)
         return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
 
-    def _report_missed_periods(self, job: _Job, last: RunRecord | None) -> list[Effect]:
-        period_ms = job.period[0]
-        if job.schedule is None or last is None or not last.next_ms or last.period_ms >= period_ms:
+    def _report_missed_periods(self, job: _Job, last: RunRecord, period_ms: int) -> list[Effect]:
+        if job.schedule is None or not last.next_ms or last.period_ms >= period_ms:
             return []
         effects = [] if last.is_settled else _report_abandonment(job.role, last)
         starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.next_ms - 1))
         if count := len(list(islice(starts_ms, SKIPS_COUNTED_MAX))):
             text = (
-                f"the job {job.role!r} has skipped {count} period(s) after that of {_format_period(last)}, because no "
+                f"the job {job.role!r} has skipped {count} period(s) since {_format_time(last.next_ms)}, because no "
                 "leader was ready or an earlier run had not finished"
             )
             effects += [
@@ -361,11 +379,11 @@ class Scheduler:
 
     def _supervise(self, job: _Job, run: _Run) -> list[Effect]:
         # A leader on the other side of a partition may have written a higher record, but this run goes on.
-        last = self.records.highest.get(job.role)
+        last = self.records.highest.get(job.role, _NO_RUN)
         if last != run.record:
             if job.schedule is None:
                 run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
-            elif last is not None and last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
+            elif last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
                 run.record = run.record._replace(attempt=last.attempt, revision=min(last.revision + 1, TOKEN_MAX))
             self.records.merge({job.role: run.record})
         return self._end(job, run, Outcome.TIMED_OUT) if self.timer.has_come(run.deadline) else []
@@ -450,41 +468,31 @@ def compute_delay(last: RunRecord, period_ms: int) -> float:
     return seconds
 
 
-def _follow_schedule(schedule: Schedule, last: RunRecord | None, first: RunRecord, added_ms: int) -> RunRecord | None:
-    """Return the next attempt of a periodic job, if any, given the ``first`` attempt of the current period."""
-    # A period that starts inside the recorded one comes from a changed schedule, which counts as a new one.
-    if last is None or last.period_ms < first.period_ms < last.next_ms:
-        if isinstance(schedule, CronSchedule) and added_ms - first.period_ms > FIRST_CRON_DELAY_MS_MAX:
-            return first._replace(attempt=0, outcome=Outcome.SCHEDULED)
-        return first._replace(owed_ms=first.started_ms)
-    if last.period_ms < first.period_ms:
-        is_owed = last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
-        return first._replace(owed_ms=last.owed_ms) if is_owed else first
-    # A job that had no schedule before may have made any number of attempts. A lost one must still be recorded.
-    is_exhausted = last.attempt > len(RETRY_SECONDS) and last.outcome != Outcome.RUNNING
-    if last.period_ms >= first.next_ms or last.is_settled or is_exhausted:
-        return None
-    # A period of an earlier schedule that starts inside the current one stands for it, and keeps its attempts.
-    return first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
+def _find_owed_time(last: RunRecord, first: RunRecord) -> int:
+    """Return the time since which a success is owed when the ``first`` attempt of a period follows ``last``."""
+    if last.next_ms and last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED):
+        return last.owed_ms
+    return first.period_ms if last.expects(first.period_ms) else first.started_ms
 
 
-def _continue_after(last: RunRecord | None, first: RunRecord) -> RunRecord:
+def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:
     """Return the next attempt of a job without a schedule. The attempts of a series of failures are numbered."""
     attempt = 1
-    if last is not None and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+    if last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         was_stable = first.started_ms - last.started_ms > 1000 * STABLE_SECONDS
         attempt = 1 if was_stable else min(last.attempt + 1, TOKEN_MAX)
     return first._replace(period_ms=_choose_period_after(last, first.started_ms), attempt=attempt)
 
 
-def _choose_period_after(last: RunRecord | None, now_ms: int) -> int:
-    return now_ms if last is None else max(now_ms, last.period_ms + 1)
+def _choose_period_after(last: RunRecord, now_ms: int) -> int:
+    return max(now_ms, last.period_ms + 1)
 
 
 def _report_abandonment(role: str, record: RunRecord) -> list[Effect]:
-    text = f"the job {role!r} has abandoned the period of {_format_period(record)} after {record.attempt} attempt(s)"
+    period = _format_time(record.period_ms)
+    text = f"the job {role!r} has abandoned the period of {period} after {record.attempt} attempt(s)"
     return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(None, text)]
 
 
-def _format_period(record: RunRecord) -> str:
-    return to_datetime(record.period_ms).isoformat(timespec="seconds")
+def _format_time(time_ms: int) -> str:
+    return to_datetime(time_ms).isoformat(timespec="seconds")

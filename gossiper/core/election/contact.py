@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from gossiper.core.application_states import Status
+from gossiper.core.dissemination.rumours import FANOUT
 from gossiper.core.member import NEVER
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import to_wait_seconds
@@ -36,7 +37,7 @@ class MemberCounts(NamedTuple):
 
 
 class Contact:
-    """The last reply that this node has received from any peer, and its last digest exchange."""
+    """The last reply that this node has received from any peer, and the exchanges that keep its view current."""
 
     def __init__(self, state: ClusterState, min_members: int) -> None:
         self._state, self._min_members = state, min_members
@@ -45,6 +46,7 @@ class Contact:
         self._replied_at = state.now.monotonic
         self._last_peer: str | None = None
         self._exchanged_at = self._resumed_at = NEVER
+        self._needs_exchanges = False
 
     def record_reply(self, peer: str | None) -> None:
         """Record that a peer has replied, so a link works in both directions. None only restarts the silence."""
@@ -58,11 +60,22 @@ class Contact:
         """Record that this process was paused for so long that its peers may have replaced it."""
         self._resumed_at = self._state.now.monotonic
 
+    def request_exchanges(self) -> None:
+        """Have the engine exchange digests after this event, because a claim or a run needs a current view."""
+        self._needs_exchanges = True
+
+    def take_exchange_peers(self) -> tuple[str, ...]:
+        """Return the peers for the exchanges that were requested since the last call."""
+        if not self._needs_exchanges:
+            return ()
+        self._needs_exchanges = False
+        return self._state.overlay.neighbors[:FANOUT] or self._returning_peers
+
     @property
     def is_view_current(self) -> bool:
         """Whether this node would know if another member had taken over one of its roles."""
         peers, now = self._state.peers, self._state.now.monotonic
-        if not (peers.live or peers.investigations or self.returning_peers):
+        if not (peers.live or peers.investigations or self._returning_peers):
             # In a reload, two new members may discover each other just as they learn that the old ones have stopped.
             return all(peers.get_unjudged_until(member) <= now for member in peers.absent)
         if self._exchanged_at < self._resumed_at + AFTER_PAUSE_INTERVALS * self._interval_seconds:
@@ -70,7 +83,7 @@ class Contact:
         return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
 
     @property
-    def returning_peers(self) -> tuple[str, ...]:
+    def _returning_peers(self) -> tuple[str, ...]:
         """The peer that has just replied although it is down, if any. It may know of a successor of this node."""
         member = self._state.table.get(self._last_peer or "")
         if member is None or member.is_alive or member.is_stopped or not member.was_alive:

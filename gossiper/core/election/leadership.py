@@ -8,7 +8,7 @@ invariants hold:
 2. A token is constant for its whole tenure, and is higher than every token that its claimant had seen for the role. A
    store that keeps the highest token therefore never returns to a tenure after it has accepted a higher one.
 3. A member claims only while it knows of no running claimant, so a member that joins displaces nobody. To fill a
-   vacancy, it must have introduced itself (see ``start_introduction``), and win a poll (see ``poll``).
+   vacancy, it must have introduced itself (see ``_introduce``), and win a poll (see ``poll``).
 4. A member holds a claim only while it is eligible (see ``_find_obstacle``) and reaches half of the recent members.
 5. A claimant that meets a higher ballot withdraws, unless that claim's side is less than half of the members.
    It then raises its ballot, and keeps its token. Only the lower claimant decides, so outdated claims decide nothing.
@@ -30,7 +30,6 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.application_states import ApplicationState, Status
-from gossiper.core.dissemination.rumours import FANOUT
 from gossiper.core.effects import Count, Effect, ReplyReceived, SendFailed, Warn
 from gossiper.core.election.contact import Contact
 from gossiper.core.election.poll import Polls
@@ -270,24 +269,23 @@ class Leadership:
             effects += self._report_idle_leaders(role, running_claims.get(role, {}))
         effects += self._polls.send()
         self._publish_claims()
+        self._introduce()
         return self._name_leaders(running_claims), effects
 
-    def start_introduction(self) -> tuple[str, ...]:
-        """Return the peers with which this node exchanges digests now, because it has recently become eligible.
+    def _introduce(self) -> None:
+        """Request digest exchanges if this node has recently become eligible.
 
         Two candidates that did not know of each other would both rank themselves first, and start the same run. Rumours
         are not enough, because a member receives none until it is admitted. All waiting roles share the exchanges of
         the first. The replies get a fixed time, so that a silent peer delays nothing.
-
-        Call this after :meth:`step`, which clears the timer.
         """
         waiting = [each for each in self._candidacies.values() if each.needs_introduction]
         if not any(self.timer.has_come(each.eligible_since + self._introduction_seconds) for each in waiting):
-            return ()
+            return
         for candidacy in waiting:
             candidacy.introduced_at = self._state.now.monotonic
         self.timer.wake_at(self._state.now.monotonic + self._introduction_seconds)
-        return self._state.overlay.neighbors[:FANOUT]
+        self.contact.request_exchanges()
 
     def _is_step_due(self) -> bool:
         is_stopping = self._local.stopped and bool(self.leaders)

@@ -31,7 +31,7 @@ class Outcome(IntEnum):
     """The state of an attempt. A later state is higher."""
 
     SCHEDULED = 0
-    """A new cron job waits for its first period."""
+    """A periodic job waits for its first attempt."""
     RUNNING = 1
     LOST = 2
     """The member that ran it has crashed or is unreachable."""
@@ -70,8 +70,12 @@ class RunRecord(NamedTuple):
 
     @property
     def is_settled(self) -> bool:
-        """Whether the period needs no further attempt."""
-        return self.outcome in (Outcome.SCHEDULED, Outcome.ABANDONED, Outcome.SUCCEEDED)
+        """Whether the period needs no further attempt. Without a schedule, a period has only one."""
+        return not self.next_ms or self.outcome in (Outcome.SCHEDULED, Outcome.ABANDONED, Outcome.SUCCEEDED)
+
+    def expects(self, period_ms: int) -> bool:
+        """Return True if the next run was announced for ``period_ms`` or earlier."""
+        return 0 < self.next_ms <= period_ms
 
     def is_plausible(self, now_ms: int) -> bool:
         """Return False if the record was written with a clock that was far ahead of ``now_ms``."""

@@ -178,13 +178,14 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
         (build_record(Outcome.FAILED, token=TOKEN_MAX, started_ms=NOW_MS + 2000), 0, {"attempt": 2}),
         (build_record(Outcome.FAILED, started_ms=NOW_MS + 2000), 9.3, {"attempt": 2}),
         # The schedule has changed.
-        (build_record(Outcome.FAILED, period_ms=NOW_MS + 9, next_ms=0, attempt=5), math.inf, {"attempt": 5}),
+        (build_record(Outcome.FAILED, period_ms=NOW_MS + 9, next_ms=0, attempt=5), math.inf, {"attempt": 0}),
         (build_record(Outcome.FAILED, period_ms=NOW_MS + 9), 9.3, {"period_ms": NOW_MS + 9, "attempt": 2}),
         (build_record(Outcome.RUNNING, period_ms=NOW_MS + 9), 10, {"period_ms": NOW_MS + 9, "attempt": 2}),
         (build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 9), math.inf, {"attempt": 1}),
         (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 9), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
         (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 700}),
-        (build_record(Outcome.SUCCEEDED, -1, next_ms=0), 0, {"owed_ms": NOW_MS}),
+        (build_record(Outcome.ABANDONED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS - PERIOD_MS - 7}),
+        (build_record(Outcome.INTERRUPTED, -1, next_ms=0, owed_ms=0), 0, {"owed_ms": NOW_MS + 700}),
     ],
 )
 def test_leader_continues_from_the_last_record(last: RunRecord, seconds: float, fields: dict[str, int]) -> None:
@@ -200,7 +201,7 @@ def test_missed_periods_are_reported(outcome: Outcome, abandoned_count: int) -> 
     node = Worker(saved_runs={ROLE: build_record(outcome, -3)}).start()
     assert node.get_metric("gossiper_job_periods_skipped_total", role=ROLE) == 2
     assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == abandoned_count
-    assert node.count_warnings("22:08:20+") == 1 + abandoned_count
+    assert (node.count_warnings("22:08:20+"), node.count_warnings("since 2023-11-14T22:10:00+")) == (abandoned_count, 1)
 
 
 @pytest.mark.parametrize(
@@ -230,6 +231,46 @@ def test_first_match_of_a_cron_job_does_not_depend_on_when_its_member_leads(
     node.run(2)
     assert len(node.list_effects(StartRun)) == run_count
     assert node.count_warnings(f"22:{minute}:00") == 1 - run_count
+
+
+#: Each schedule, the start of its current period, and whether a new job runs for that period.
+SCHEDULES = [
+    (PERIODIC, "22:13:20", True),
+    (IntervalSchedule(3_600_000), "22:00:00", True),
+    (CronSchedule("13 22 * * *", UTC), "22:13:00", True),
+    (CronSchedule("12 22 * * *", UTC), "22:12:00", False),
+    (CronSchedule("0,5 * * * *", UTC), "22:05:00", False),
+]
+
+
+@pytest.mark.parametrize("outcome", [Outcome.RUNNING, Outcome.FAILED, Outcome.SUCCEEDED])
+@pytest.mark.parametrize("old_schedule", [None, *(schedule for schedule, _, _ in SCHEDULES)])
+@pytest.mark.parametrize(("schedule", "start", "runs_if_new"), SCHEDULES)
+def test_change_of_schedule_loses_nothing_silently(
+    old_schedule: Schedule | None, outcome: Outcome, schedule: Schedule, start: str, *, runs_if_new: bool
+) -> None:
+    old = Worker().lead(old_schedule)
+    if old.wait_for_run(1) == 0 and outcome is not Outcome.RUNNING:
+        old.finish(outcome)
+    old_periods = [run.period_ms for run in old.list_effects(StartRun)]
+    node = Worker(saved_runs={ROLE: old.record._replace(token=5)}).lead(schedule)
+    node.run(15)
+    periods = [run.period_ms for run in node.list_effects(StartRun)]
+    start_ms, end_ms = schedule.find_period(NOW_MS)
+
+    is_due = runs_if_new and all(period_ms < start_ms for period_ms in old_periods)
+    unfinished_periods = old_periods if old_schedule is not None and outcome is not Outcome.SUCCEEDED else []
+    assert periods == ([start_ms] if is_due else unfinished_periods)
+    assert node.count_warnings("abandoned") == len(set(unfinished_periods) - set(periods))
+    assert node.count_warnings(start) == (start_ms not in old_periods + periods)
+    assert node.record.next_ms == end_ms
+
+
+def test_first_match_of_a_cron_job_is_run_late_after_an_outage() -> None:
+    schedule = CronSchedule("15 22 * * *", UTC)
+    node = Worker(saved_runs=Worker().lead(schedule).published)
+    node.run(200)
+    assert node.start(schedule).record.period_ms == NOW_MS + 100_000
 
 
 @pytest.mark.parametrize(("seconds", "run_count"), [(103, 1), (104, 0)])
