@@ -9,7 +9,7 @@ returned. These invariants hold:
 4. The record of a run is published no later than the resignation of its leader.
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
-   It does not matter which schedule wrote the record. A current period that is left out is logged.
+   It does not matter which schedule wrote the record.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -69,7 +69,17 @@ FIRST_CRON_DELAY_MS_MAX: Final = 60_000
 #: The maximum number of skipped periods that are counted at a time.
 SKIPS_COUNTED_MAX: Final = 10_000
 #: The record of a job that has never run. It names no period, so that it outranks no attempt under any schedule.
-_NO_RUN: Final = RunRecord(0, 0, 0, Outcome.SCHEDULED, 0, 0, 0, 0, 0)
+_NO_RUN: Final = RunRecord(
+    period_ms=0,
+    attempt=0,
+    revision=0,
+    outcome=Outcome.SCHEDULED,
+    token=0,
+    next_ms=0,
+    started_ms=0,
+    owed_ms=0,
+    crash_count=0,
+)
 
 
 class _Stage(Enum):
@@ -101,8 +111,8 @@ class _Job:
     """The monotonic time at which the application added the job."""
     period: tuple[int, int] = (0, 0)
     """The start and the end of the current period, which is cached because a cron search is slow."""
-    left_out_ms: int = 0
-    """The start of the last period that was logged as left out."""
+    omitted_ms: int = 0
+    """The start of the last period that was logged as omitted."""
     run: _Run | None = None
     failure_count: int = 0
     """The number of consecutive attempts that have failed on this member."""
@@ -236,62 +246,85 @@ class Scheduler:
     def _plan(self, job: _Job) -> list[Effect]:
         """Record the next attempt of a job that this node leads, if it is due."""
         last = self.records.highest.get(job.role, _NO_RUN)
-        token = self._leadership.get_token(job.role)
-        start_ms, end_ms = self._update_period(job)
-        # A leader whose clock is ahead may have begun a later period already.
-        is_done = job.finished_token == token if job.schedule is None else last.period_ms >= end_ms
-        if is_done:
-            return []
+        if job.schedule is None:
+            if job.finished_token == self._leadership.get_token(job.role):
+                return []
+        else:
+            self._update_period(job, job.schedule)
+            if last.period_ms >= job.period[1]:  # A leader whose clock is ahead has been through this period.
+                return []
         # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
         if last.outcome == Outcome.RUNNING:
             return self._record_loss(job, last) if self._has_current_view() else []
-        now_ms = self._state.now.wall_ms
-        first = RunRecord(start_ms, 1, 0, Outcome.RUNNING, token, end_ms, now_ms, start_ms, last.crash_count)
+        first = self._build_first_attempt(job, last)
         if job.schedule is None:
-            return self._begin(job, last, _continue_after(last, first))
+            return self._start(job, last, _continue_after(last, first))
         if self._is_due(job, last):
-            return self._begin(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
-        effects = self._continue_period(job, last)
+            return self._start(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
+        self._correct_next_run(job, last)
+        effects = self._report_omitted_period(job, last)
         if not last.is_settled:
             retry = first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
-            effects += self._begin(job, last, retry)
+            effects += self._start(job, last, retry)
         return effects
 
-    def _update_period(self, job: _Job) -> tuple[int, int]:
-        """Return the current period, and request a step at its end. A job without a schedule has the period (0, 0)."""
-        if job.schedule is not None:
-            now = self._state.now
-            if not job.period[0] <= now.wall_ms < job.period[1]:
-                job.period = job.schedule.find_period(now.wall_ms)
-            self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
-        return job.period
+    def _update_period(self, job: _Job, schedule: Schedule) -> None:
+        """Make ``job.period`` the current period, and request a step at its end."""
+        now = self._state.now
+        if not job.period[0] <= now.wall_ms < job.period[1]:
+            job.period = schedule.find_period(now.wall_ms)
+        self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
+
+    def _build_first_attempt(self, job: _Job, last: RunRecord) -> RunRecord:
+        start_ms, end_ms = job.period
+        return RunRecord(
+            period_ms=start_ms,
+            attempt=1,
+            revision=0,
+            outcome=Outcome.RUNNING,
+            token=self._leadership.get_token(job.role),
+            next_ms=end_ms,
+            started_ms=self._state.now.wall_ms,
+            owed_ms=start_ms,
+            crash_count=last.crash_count,
+        )
 
     def _is_due(self, job: _Job, last: RunRecord) -> bool:
         """Return True if the current period of a periodic job takes the place of the recorded one."""
         now, start_ms = self._state.now, job.period[0]
+        # Only the latest period is recorded, so an earlier one may have succeeded already.
         if start_ms <= last.period_ms:
             return False
-        if last.expects(start_ms) or not isinstance(job.schedule, CronSchedule):
+        # A match that was announced is made up after an outage, however old it is.
+        if last.is_over_at(start_ms) or not isinstance(job.schedule, CronSchedule):
             return True
         added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
         return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
 
-    def _continue_period(self, job: _Job, last: RunRecord) -> list[Effect]:
-        """Let the recorded period end with the current one, and log the current one if it is not the same."""
-        start_ms, end_ms = job.period
+    def _correct_next_run(self, job: _Job, last: RunRecord) -> None:
+        """Let the recorded period end with the current one, so that all members know when a run is owed."""
+        if last.next_ms == job.period[1] or not self._has_current_view():
+            return
         # The calls of a job without a schedule must not turn into attempts that are retried.
-        # Only a record with a later period outranks them.
-        record = last if last.next_ms else _NO_RUN._replace(period_ms=last.period_ms + 1)
-        record = record._replace(token=self._leadership.get_token(job.role), next_ms=end_ms)
-        if last.next_ms != end_ms and record.order > last.order and self._has_current_view():
-            self.records.merge({job.role: record})
-        if start_ms in (last.period_ms, job.left_out_ms) or not self._has_current_view():
+        record = last if last.is_periodic else _NO_RUN._replace(period_ms=last.period_ms)
+        revision, token = min(record.revision + 1, TOKEN_MAX), self._leadership.get_token(job.role)
+        self.records.merge({job.role: record._replace(revision=revision, token=token, next_ms=job.period[1])})
+
+    def _report_omitted_period(self, job: _Job, last: RunRecord) -> list[Effect]:
+        """Warn once about a current period that is not due, unless ``last`` is one of its attempts."""
+        start_ms = job.period[0]
+        is_attempted = last.period_ms == start_ms and last.attempt > 0
+        if is_attempted or job.omitted_ms == start_ms or not self._has_current_view():
             return []
-        job.left_out_ms = start_ms
-        text = f"the job {job.role!r} has a new schedule, and leaves out its period of {_format_time(start_ms)}"
+        job.omitted_ms = start_ms
+        if last.period_ms < start_ms:
+            reason = "its schedule is newer than that"
+        else:
+            reason = f"it has already started that of {_format_time(last.period_ms)} under another schedule"
+        text = f"the job {job.role!r} starts no run for its period of {_format_time(start_ms)}, because {reason}"
         return [Warn(None, text)]
 
-    def _begin(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[Effect]:
+    def _start(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[Effect]:
         """Send ``attempt`` to the disk, unless it must still wait."""
         if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
             return []
@@ -310,15 +343,17 @@ class Scheduler:
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Record that an earlier leader has not finished its attempt."""
-        is_stable = not last.next_ms and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
+        is_stable = not last.is_periodic and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
         self.timer.wake_at(self._state.now.monotonic)
         return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
 
     def _report_missed_periods(self, job: _Job, last: RunRecord, period_ms: int) -> list[Effect]:
-        if job.schedule is None or not last.next_ms or last.period_ms >= period_ms:
+        if not last.is_periodic or last.period_ms >= period_ms:
             return []
         effects = [] if last.is_settled else _report_abandonment(job.role, last)
+        if job.schedule is None:
+            return effects
         starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.next_ms - 1))
         if count := len(list(islice(starts_ms, SKIPS_COUNTED_MAX))):
             text = (
@@ -439,12 +474,11 @@ class Scheduler:
     def _record(self, job: _Job, record: RunRecord, outcome: Outcome) -> list[Effect]:
         """Record the end of an attempt, and abandon its period if that was the last one."""
         effects: list[Effect] = [Count("gossiper_job_runs_total", outcome.name.lower(), 1, "outcome")]
-        is_periodic = bool(record.next_ms)
         # The shell logs an exception, and the end of a tenure is the normal end of a job without a schedule.
-        if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and is_periodic):
+        if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
             effects.append(Warn(None, text))
-        if outcome is not Outcome.SUCCEEDED and is_periodic and record.attempt > len(RETRY_SECONDS):
+        if outcome is not Outcome.SUCCEEDED and record.is_periodic and record.attempt > len(RETRY_SECONDS):
             outcome = Outcome.ABANDONED
             effects += _report_abandonment(job.role, record)
         self.records.merge({job.role: record._replace(outcome=outcome)})
@@ -461,18 +495,18 @@ _DESCRIPTIONS: Final = {
 def compute_delay(last: RunRecord, period_ms: int) -> float:
     """Return the seconds between the end of the attempt ``last`` and the start of one for ``period_ms``."""
     seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0
-    if last.next_ms and last.period_ms == period_ms:
+    if last.is_periodic and last.period_ms == period_ms:
         return max(seconds, RETRY_SECONDS[min(last.attempt, len(RETRY_SECONDS)) - 1])
-    if not last.next_ms and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+    if not last.is_periodic and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         return RESTART_SECONDS[min(last.attempt, len(RESTART_SECONDS)) - 1]
     return seconds
 
 
 def _find_owed_time(last: RunRecord, first: RunRecord) -> int:
     """Return the time since which a success is owed when the ``first`` attempt of a period follows ``last``."""
-    if last.next_ms and last.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED):
+    if last.is_success_owed:
         return last.owed_ms
-    return first.period_ms if last.expects(first.period_ms) else first.started_ms
+    return first.period_ms if last.is_over_at(first.period_ms) else first.started_ms
 
 
 def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:

@@ -81,7 +81,7 @@ class JobReport:
     """The state of the latest attempt, or an empty string if none is known.
 
     It is "running", "succeeded", "failed", "timed_out", "interrupted", "lost", or "abandoned" if the period has no
-    attempt left. A new cron job is "scheduled".
+    attempt left. A periodic job that waits for its first attempt is "scheduled".
     """
     attempt: int = 0
     started_at: datetime | None = None
@@ -113,11 +113,11 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
     report = replace(
         report, outcome=Outcome(record.outcome).name.lower(), attempt=record.attempt, started_at=started_at
     )
-    if not record.next_ms:
+    if not record.is_periodic:
         return report
     next_run_ms, owed_ms = record.next_ms, record.owed_ms
     is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms >= record.period_ms
-    if is_punctual or record.outcome in (Outcome.SCHEDULED, Outcome.SUCCEEDED):
+    if is_punctual or not record.is_success_owed:
         owed_ms = record.next_ms
     if not record.is_settled and record.outcome != Outcome.RUNNING:
         next_run_ms = min(next_run_ms, round(1000 * (changed_wall + compute_delay(record, record.period_ms))))

@@ -333,10 +333,10 @@ class Leadership:
         obstacle = self._find_obstacle(role, candidacy)
         if obstacle is None:
             candidacy.eligible_since = min(candidacy.eligible_since, self._state.now.monotonic)
+            if is_leader:
+                obstacle = self._check_majority() or self._meet_rivals(candidacy, rivals)
         else:
             candidacy.reset_introduction()
-        if obstacle is None and is_leader:
-            obstacle = self._check_majority() or self._meet_rivals(candidacy, rivals)
         if obstacle is not None or (rivals and not is_leader):
             candidacy.claim = Claim(passed_token=candidacy.claim.passed_token)
             candidacy.vacant_since, candidacy.reclaim_at, candidacy.busy_until = math.inf, math.inf, NEVER

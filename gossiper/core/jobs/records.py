@@ -2,7 +2,8 @@
 
 These invariants hold:
 
-1. Records are totally ordered, and every member keeps the highest. Within a period, a success is the highest.
+1. Records are totally ordered, and every member keeps the highest. Within a period, a success is the highest, but
+   the record of a periodic job can replace that of a job without a schedule.
 2. A member publishes a record under the key JOB_RUNS if it leads the role, or if nobody else publishes one as high. The
    record therefore outlives the member that wrote it.
 3. A record from too far in the future is ignored, so that a wrong clock does not stop a job for long.
@@ -51,7 +52,7 @@ class RunRecord(NamedTuple):
     """The start of the period. A job without a schedule starts a new period with each attempt."""
     attempt: int
     revision: int
-    """The number of times that a running attempt has replaced the record of another leader in this period."""
+    """The number of times that a leader has corrected another's record of this attempt."""
     outcome: int
     token: int
     """The token of the leader that wrote the record."""
@@ -66,16 +67,26 @@ class RunRecord(NamedTuple):
     @property
     def order(self) -> tuple[int, ...]:
         """The key by which records are compared."""
-        return (self.period_ms, self.outcome == Outcome.SUCCEEDED, *self)
+        return (self.period_ms, self.is_periodic, self.outcome == Outcome.SUCCEEDED, *self)
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether the job had a schedule when the record was written."""
+        return self.next_ms > 0
+
+    @property
+    def is_success_owed(self) -> bool:
+        """Whether a periodic job has made an attempt since its last success."""
+        return self.is_periodic and self.outcome not in (Outcome.SCHEDULED, Outcome.SUCCEEDED)
 
     @property
     def is_settled(self) -> bool:
         """Whether the period needs no further attempt. Without a schedule, a period has only one."""
-        return not self.next_ms or self.outcome in (Outcome.SCHEDULED, Outcome.ABANDONED, Outcome.SUCCEEDED)
+        return not self.is_success_owed or self.outcome == Outcome.ABANDONED
 
-    def expects(self, period_ms: int) -> bool:
-        """Return True if the next run was announced for ``period_ms`` or earlier."""
-        return 0 < self.next_ms <= period_ms
+    def is_over_at(self, time_ms: int) -> bool:
+        """Return True if the next period was announced for ``time_ms`` or earlier."""
+        return self.is_periodic and self.next_ms <= time_ms
 
     def is_plausible(self, now_ms: int) -> bool:
         """Return False if the record was written with a clock that was far ahead of ``now_ms``."""

@@ -127,10 +127,31 @@ def test_leader_without_a_current_view_reports_no_loss() -> None:
 
 
 @pytest.mark.parametrize("token", [5, TOKEN_MAX])
-def test_only_a_later_leader_shortens_the_recorded_period(token: int) -> None:
-    last = build_record(Outcome.SUCCEEDED, token=token, next_ms=NOW_MS + 2 * PERIOD_MS)
-    node = Worker(saved_runs={ROLE: last}).lead()
-    assert node.record.next_ms == (NOW_MS + PERIOD_MS if token < node.token else last.next_ms)
+@pytest.mark.parametrize(
+    "last", [build_record(Outcome.SUCCEEDED), build_record(Outcome.SCHEDULED, period_ms=0, attempt=0)]
+)
+def test_leader_corrects_the_next_run_whatever_its_token(last: RunRecord, token: int) -> None:
+    last = last._replace(token=token, next_ms=NOW_MS + 10**9)
+    node = Worker(saved_runs={ROLE: last}).lead(CronSchedule("15 22 * * *", UTC))
+    node.run(3)
+    assert node.record == last._replace(revision=1, token=node.token, next_ms=NOW_MS + 100_000)
+
+
+@pytest.mark.parametrize("offset_ms", [0, PERIOD_MS - 1])
+def test_call_without_a_schedule_costs_only_the_period_in_which_it_started(offset_ms: int) -> None:
+    node = Worker()
+    node.run(50)
+    node.engine.scheduler.records.merge(
+        {ROLE: build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + offset_ms, next_ms=0)}
+    )
+    node.lead().wait_for_run()
+    assert [run.period_ms for run in node.list_effects(StartRun)] == [NOW_MS + PERIOD_MS]
+    assert node.count_warnings("22:13:20+00:00, because it has already started") == 1
+
+
+def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)}).start(None)
+    assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == 1
 
 
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
@@ -253,7 +274,7 @@ def test_change_of_schedule_loses_nothing_silently(
     if old.wait_for_run(1) == 0 and outcome is not Outcome.RUNNING:
         old.finish(outcome)
     old_periods = [run.period_ms for run in old.list_effects(StartRun)]
-    node = Worker(saved_runs={ROLE: old.record._replace(token=5)}).lead(schedule)
+    node = Worker(saved_runs={ROLE: old.record}).lead(schedule)
     node.run(15)
     periods = [run.period_ms for run in node.list_effects(StartRun)]
     start_ms, end_ms = schedule.find_period(NOW_MS)
@@ -262,7 +283,7 @@ def test_change_of_schedule_loses_nothing_silently(
     unfinished_periods = old_periods if old_schedule is not None and outcome is not Outcome.SUCCEEDED else []
     assert periods == ([start_ms] if is_due else unfinished_periods)
     assert node.count_warnings("abandoned") == len(set(unfinished_periods) - set(periods))
-    assert node.count_warnings(start) == (start_ms not in old_periods + periods)
+    assert node.count_warnings(f"its period of 2023-11-14T{start}") == (start_ms not in old_periods + periods)
     assert node.record.next_ms == end_ms
 
 
