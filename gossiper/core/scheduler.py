@@ -9,7 +9,7 @@ returned. These invariants hold:
 4. The record of a run is published no later than the resignation of its leader.
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
-   It does not matter which schedule wrote the record.
+   It does not matter which schedule wrote the record. An announced run that is overdue is made or counted as skipped.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from gossiper.core.application_states import ApplicationState
@@ -261,8 +261,7 @@ class Scheduler:
             return self._start(job, last, _continue_after(last, first))
         if self._is_due(job, last):
             return self._start(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
-        self._correct_next_run(job, last)
-        effects = self._report_omitted_period(job, last)
+        effects = self._correct_next_run(job, last) + self._report_omitted_period(job, last)
         if not last.is_settled:
             retry = first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
             effects += self._start(job, last, retry)
@@ -301,14 +300,15 @@ class Scheduler:
         added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
         return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
 
-    def _correct_next_run(self, job: _Job, last: RunRecord) -> None:
+    def _correct_next_run(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Let the recorded period end with the current one, so that all members know when a run is owed."""
         if last.next_ms == job.period[1] or not self._has_current_view():
-            return
+            return []
         # The calls of a job without a schedule must not turn into attempts that are retried.
         record = last if last.is_periodic else _NO_RUN._replace(period_ms=last.period_ms)
         revision, token = min(record.revision + 1, TOKEN_MAX), self._leadership.get_token(job.role)
         self.records.merge({job.role: record._replace(revision=revision, token=token, next_ms=job.period[1])})
+        return _report_skips(job, last, self._state.now.wall_ms)
 
     def _report_omitted_period(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Warn once about a current period that is not due, unless ``last`` is one of its attempts."""
@@ -331,7 +331,10 @@ class Scheduler:
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
         self.timer.wake_at(job.run.deadline)
-        return [*self._report_missed_periods(job, last, attempt.period_ms), SaveRecords({job.role: attempt})]
+        effects = _report_skips(job, last, attempt.period_ms)
+        if attempt.period_ms > last.period_ms and not last.is_settled:
+            effects += _report_abandonment(job.role, last)
+        return [*effects, SaveRecords({job.role: attempt})]
 
     def _find_start_time(self, job: _Job, last: RunRecord, attempt: RunRecord) -> float:
         """Return the monotonic time before which ``attempt`` must not start."""
@@ -347,24 +350,6 @@ class Scheduler:
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
         self.timer.wake_at(self._state.now.monotonic)
         return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
-
-    def _report_missed_periods(self, job: _Job, last: RunRecord, period_ms: int) -> list[Effect]:
-        if not last.is_periodic or last.period_ms >= period_ms:
-            return []
-        effects = [] if last.is_settled else _report_abandonment(job.role, last)
-        if job.schedule is None:
-            return effects
-        starts_ms = takewhile(lambda start_ms: start_ms < period_ms, job.schedule.iterate_starts(last.next_ms - 1))
-        if count := len(list(islice(starts_ms, SKIPS_COUNTED_MAX))):
-            text = (
-                f"the job {job.role!r} has skipped {count} period(s) since {_format_time(last.next_ms)}, because no "
-                "leader was ready or an earlier run had not finished"
-            )
-            effects += [
-                Count("gossiper_job_periods_skipped_total", job.role, count, "role"),
-                Warn(None, text),
-            ]
-        return effects
 
     # -- during a run ------------------------------------------------------------------------------------------------
 
@@ -512,7 +497,7 @@ def _find_owed_time(last: RunRecord, first: RunRecord) -> int:
 def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:
     """Return the next attempt of a job without a schedule. The attempts of a series of failures are numbered."""
     attempt = 1
-    if last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
+    if not last.is_periodic and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         was_stable = first.started_ms - last.started_ms > 1000 * STABLE_SECONDS
         attempt = 1 if was_stable else min(last.attempt + 1, TOKEN_MAX)
     return first._replace(period_ms=_choose_period_after(last, first.started_ms), attempt=attempt)
@@ -520,6 +505,21 @@ def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:
 
 def _choose_period_after(last: RunRecord, now_ms: int) -> int:
     return max(now_ms, last.period_ms + 1)
+
+
+def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[Effect]:
+    """Report the periods that were due after ``last`` and before ``until_ms``, when that record is replaced."""
+    if not last.is_periodic or last.next_ms >= until_ms:
+        return []
+    # The announced period counts even if the schedule that announced it has been replaced.
+    later_starts_ms = () if job.schedule is None else job.schedule.iterate_starts(last.next_ms)
+    starts_ms = takewhile(lambda start_ms: start_ms < until_ms, chain([last.next_ms], later_starts_ms))
+    count = len(list(islice(starts_ms, SKIPS_COUNTED_MAX)))
+    text = (
+        f"the job {job.role!r} has skipped {count} period(s) since {_format_time(last.next_ms)}, because no "
+        "leader was ready or an earlier run had not finished"
+    )
+    return [Count("gossiper_job_periods_skipped_total", job.role, count, "role"), Warn(None, text)]
 
 
 def _report_abandonment(role: str, record: RunRecord) -> list[Effect]:

@@ -282,7 +282,8 @@ class AsyncGossiper(GossiperBase):
             function: A coroutine function that receives the :class:`Run`. It is cancelled when the tenure ends.
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
                 Unix epoch. A new job runs immediately.
-            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match.
+            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match,
+                unless the last one was at most a minute ago.
             timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
             timeout_seconds: The time after which an attempt is cancelled and has failed. Default: none.
 
@@ -777,7 +778,8 @@ class Gossiper(GossiperBase):
             function: A function that receives the :class:`Run`.
             interval_seconds: The length of a period, from one gossip interval to 366 days. Periods are aligned to the
                 Unix epoch. A new job runs immediately.
-            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match.
+            cron: A cron expression with five fields, instead of an interval. A new job waits for the next match,
+                unless the last one was at most a minute ago.
             timezone: The time zone of ``cron``, such as "Europe/Paris". Default: UTC.
             timeout_seconds: The time after which an attempt has failed. This member then does not lead the role until
                 the function has returned. Default: none.

@@ -152,6 +152,15 @@ def test_call_without_a_schedule_costs_only_the_period_in_which_it_started(offse
 def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
     node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)}).start(None)
     assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == 1
+    assert node.record.attempt == 1
+
+
+@pytest.mark.parametrize("schedule", [None, PERIODIC, IntervalSchedule(3_600_000), CronSchedule("0 3 * * *", UTC)])
+@pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.FAILED])
+def test_missed_run_is_counted_once_under_any_schedule(schedule: Schedule | None, outcome: Outcome) -> None:
+    node = Worker(saved_runs={ROLE: build_record(outcome, -1, next_ms=NOW_MS - 5000)}).lead(schedule)
+    node.run(15)
+    assert node.get_metric("gossiper_job_periods_skipped_total", role=ROLE) == 1
 
 
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
@@ -203,7 +212,7 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
         (build_record(Outcome.FAILED, period_ms=NOW_MS + 9), 9.3, {"period_ms": NOW_MS + 9, "attempt": 2}),
         (build_record(Outcome.RUNNING, period_ms=NOW_MS + 9), 10, {"period_ms": NOW_MS + 9, "attempt": 2}),
         (build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 9), math.inf, {"attempt": 1}),
-        (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 9), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
+        (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 900), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
         (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 700}),
         (build_record(Outcome.ABANDONED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS - PERIOD_MS - 7}),
         (build_record(Outcome.INTERRUPTED, -1, next_ms=0, owed_ms=0), 0, {"owed_ms": NOW_MS + 700}),
