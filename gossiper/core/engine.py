@@ -465,7 +465,7 @@ class GossipEngine:
         late_seconds = now - self._last_round_at - self.config.interval_ms / 1000
         # A leader may have been replaced meanwhile, and must not start a run that its successor has made.
         if late_seconds > min(REPLACEABLE_PAUSE_SECONDS, self.detection.base_timeout_seconds / 2):
-            self.leadership.contact.record_pause()
+            self.leadership.contact.record_pause(late_seconds)
             self.schedule.record_pause()
         # Even a much shorter delay would pass for the silence of the peers.
         if now > self._round_due and not self.stopped and self.health.record_delay(self._round_due, now):

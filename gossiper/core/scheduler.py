@@ -399,8 +399,9 @@ class Scheduler:
 
     def _supervise(self, job: _Job, run: _Run) -> list[Effect]:
         # A leader on the other side of a partition may have written a higher record, but this run goes on.
+        # Without a current view, the record could be that of a successor.
         last = self.records.highest.get(job.role, _NO_RUN)
-        if last != run.record:
+        if last != run.record and self._has_current_view():
             if job.schedule is None:
                 run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
             elif last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:

@@ -45,7 +45,7 @@ class Contact:
         self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, self._interval_seconds)
         self._replied_at = state.now.monotonic
         self._last_peer: str | None = None
-        self._exchanged_at = self._resumed_at = NEVER
+        self._exchanged_at = self._recovered_at = self._outdated_until = NEVER
         self._needs_exchanges = False
 
     def record_reply(self, peer: str | None) -> None:
@@ -56,9 +56,13 @@ class Contact:
         """Record that a peer has just sent everything that this node lacked."""
         self._exchanged_at = self._state.now.monotonic
 
-    def record_pause(self) -> None:
+    def record_pause(self, seconds: float) -> None:
         """Record that this process was paused for so long that its peers may have replaced it."""
-        self._resumed_at = self._state.now.monotonic
+        self._recovered_at = self._state.now.monotonic + AFTER_PAUSE_INTERVALS * self._interval_seconds
+        # After a long silence, the successor may be a new member that this node has yet to meet. If shorter pauses
+        # counted, a single process that blocks often would never run a job.
+        if seconds > self._silence_seconds:
+            self._outdated_until = self._recovered_at
 
     def request_exchanges(self) -> None:
         """Have the engine exchange digests after this event, because a claim or a run needs a current view."""
@@ -75,12 +79,15 @@ class Contact:
     def is_view_current(self) -> bool:
         """Whether this node would know if another member had taken over one of its roles."""
         peers, now = self._state.peers, self._state.now.monotonic
+        if now < self._outdated_until:
+            return False
         if not (peers.live or peers.investigations or self._returning_peers):
             # In a reload, two new members may discover each other just as they learn that the old ones have stopped.
             return all(peers.get_unjudged_until(member) <= now for member in peers.absent)
-        if self._exchanged_at < self._resumed_at + AFTER_PAUSE_INTERVALS * self._interval_seconds:
-            return False
-        return now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
+        return (
+            self._exchanged_at >= self._recovered_at
+            and now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
+        )
 
     @property
     def _returning_peers(self) -> tuple[str, ...]:

@@ -163,6 +163,29 @@ def test_missed_run_is_counted_once_under_any_schedule(schedule: Schedule | None
     assert node.get_metric("gossiper_job_periods_skipped_total", role=ROLE) == 1
 
 
+def test_leader_that_was_paused_while_alone_gives_a_successor_time_to_appear() -> None:
+    node = Worker().start()
+    node.finish(Outcome.SUCCEEDED)
+    node.advance(100)
+    assert 5 <= node.wait_for_run() <= 6
+
+
+def test_frequent_short_pauses_do_not_stop_the_jobs_of_a_single_member() -> None:
+    node = Worker().start(IntervalSchedule(4000))
+    for _ in range(5):
+        node.finish(Outcome.SUCCEEDED)
+        node.advance(4)
+        assert node.wait_for_run() < 1
+
+
+def test_run_that_was_paused_does_not_replace_the_record_of_a_successor() -> None:
+    node, record = Worker(1).start(None), build_record(Outcome.FAILED, 1)
+    node.advance(100)
+    node.learn_record(record)
+    node.run(1)
+    assert node.record == record
+
+
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
     node = Worker(2).start()
     node.finish(Outcome.SUCCEEDED)
@@ -303,9 +326,9 @@ def test_first_match_of_a_cron_job_is_run_late_after_an_outage() -> None:
     assert node.start(schedule).record.period_ms == NOW_MS + 100_000
 
 
-@pytest.mark.parametrize(("seconds", "run_count"), [(103, 1), (104, 0)])
+@pytest.mark.parametrize(("seconds", "run_count"), [(7, 1), (8, 0)])
 def test_run_does_not_start_long_after_its_period(seconds: int, run_count: int) -> None:
-    node = Worker().lead()
+    node = Worker().lead(IntervalSchedule(4000))
     node.advance(seconds)
     node.run(1)
     assert [run.period_ms for run in node.list_effects(StartRun)].count(NOW_MS) == run_count
