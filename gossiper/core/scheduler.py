@@ -160,8 +160,7 @@ class Scheduler:
         self._needs_step = True
         match event:
             case JobAdded(role, schedule, timeout_seconds):
-                self._jobs[role] = _Job(role, schedule, timeout_seconds, self._state.now.monotonic)
-                self._leadership.add_role(role)
+                self._add(_Job(role, schedule, timeout_seconds, self._state.now.monotonic))
             case JobsStopping():
                 self._is_stopping = True
             case RecordsSaved(records, previous):
@@ -172,6 +171,12 @@ class Scheduler:
             case RunFinished(role, outcome):
                 return self._finish(self._jobs[role], outcome)
         return []
+
+    def _add(self, job: _Job) -> None:
+        self._jobs[job.role] = job
+        # A process that crashes cannot pass its role on. If it restarts quickly, it would get every attempt.
+        last = self.records.highest.get(job.role, _NO_RUN)
+        self._leadership.add_role(job.role, passed_token=last.token if last.crash_count else 0)
 
     def _handle_save(self, records: Mapping[str, RunRecord], previous: Mapping[str, RunRecord]) -> None:
         self.records.merge(previous)

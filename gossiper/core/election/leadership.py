@@ -164,12 +164,14 @@ class Leadership:
 
     # -- input -------------------------------------------------------------------------------------------------------
 
-    def add_role(self, role: str) -> None:
-        """Become a candidate for ``role``, because this node has a job for it."""
+    def add_role(self, role: str, *, passed_token: int) -> None:
+        """Become a candidate with a job for ``role``, in the place of one that has passed on ``passed_token``."""
         self._job_roles.add(role)
+        self._update_candidacies()
+        candidacy = self._candidacies[role]
+        candidacy.claim = candidacy.claim._replace(passed_token=passed_token)
         # The job moves this node up the line, which its peers must learn first.
-        if (candidacy := self._candidacies.get(role)) is not None:
-            candidacy.reset_introduction()
+        candidacy.reset_introduction()
         self._needs_step = True
 
     def set_suspended(self, role: str, *, is_suspended: bool) -> None:

@@ -468,6 +468,13 @@ def test_two_failures_in_a_row_pass_the_role_to_a_peer_with_the_job(has_job: int
     assert node.claim == Claim(passed_token=token * has_job, has_job=1)
 
 
+@pytest.mark.parametrize(("crash_count", "passed_token"), [(0, 0), (1, 5)])
+def test_member_that_may_have_crashed_twice_goes_to_the_end_of_the_line(crash_count: int, passed_token: int) -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.RUNNING, crash_count=crash_count)})
+    node.handle(JobAdded(ROLE, PERIODIC, math.inf))
+    assert node.claim == Claim(passed_token=passed_token, has_job=1)
+
+
 @pytest.mark.parametrize(("seconds", "keeps_role"), [(59.9, False), (60.02, True)])
 def test_failure_before_a_stable_run_does_not_count(seconds: float, *, keeps_role: bool) -> None:
     node = Worker(1).start(None)

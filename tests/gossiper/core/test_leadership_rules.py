@@ -345,7 +345,7 @@ def test_candidate_is_irreplaceable_if_nobody_else_can_lead(other: str) -> None:
 
 def test_leader_without_the_job_is_reported() -> None:
     node = Candidate(1)
-    node.leadership.add_role(ROLE)
+    node.leadership.add_role(ROLE, passed_token=0)
     for has_job, warning_count in ((1, 0), (0, 1)):
         node.learn_claim(A, Claim(5, 5, has_job=has_job))
         assert node.count_warnings(A) == warning_count
