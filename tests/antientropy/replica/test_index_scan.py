@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -119,6 +120,8 @@ def test_rows_that_share_a_token_are_read_in_one_view(monkeypatch: pytest.Monkey
 @pytest.mark.slow
 def test_writes_during_the_scan_do_not_bloat_the_data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(indexed, "_ROWS_PER_READER", 2 * CHUNK_ROWS)
+    # On a busy machine, a stall before the first chunk would pass for a sort, which prolongs the view.
+    monkeypatch.setattr(indexed, "_READER_SECONDS_MAX", math.inf)
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply([Row(b"%d" % number, 1, bytes(100)) for number in range(10 * ROW_COUNT)])
         versions = iter(range(2, 10**6))
