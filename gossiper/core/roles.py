@@ -25,7 +25,7 @@ class Claim(NamedTuple):
     side_size: int = 0
     """The number of members on the leader's side, including itself. It falls immediately, and grows with a delay."""
     passed_token: int = 0
-    """The token of the last tenure that this member gave up because its job failed. It puts the member last in line."""
+    """The token of the last tenure in which this member's job failed or may have crashed. It puts it last in line."""
     has_job: int = 0
     """1 if the member has a job for the role, and 0 if it only publishes the role."""
 

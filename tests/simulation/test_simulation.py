@@ -33,7 +33,8 @@ GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
 STORE_SEEDS = range(8)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
-#: One seed per family. In the others, a leader meets another one, loses its majority, or stops as a candidate starts.
+#: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,
+#: or crashes repeatedly.
 JOB_SEEDS = (*range(len(FAMILIES)), 27, 483, 693, 1170, 1800, 1936, 6601029, 7803087, 8160245, 8301077, 8692610)
 #: With this seed, the cluster collapses if the rules for overload are removed.
 OVERLOAD_SEED = 235

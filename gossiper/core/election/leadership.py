@@ -165,7 +165,7 @@ class Leadership:
     # -- input -------------------------------------------------------------------------------------------------------
 
     def add_role(self, role: str, *, passed_token: int) -> None:
-        """Become a candidate with a job for ``role``, in the place of one that has passed on ``passed_token``."""
+        """Become a candidate with a job for ``role``. A ``passed_token`` above 0 puts this node last in line."""
         self._job_roles.add(role)
         self._update_candidacies()
         candidacy = self._candidacies[role]

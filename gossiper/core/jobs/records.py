@@ -52,7 +52,7 @@ class RunRecord(NamedTuple):
     """The start of the period. A job without a schedule starts a new period with each attempt."""
     attempt: int
     revision: int
-    """The number of times that a leader has corrected another's record of this attempt."""
+    """The number of times that a leader has rewritten this record, so that the new one is higher."""
     outcome: int
     token: int
     """The token of the leader that wrote the record."""
