@@ -149,6 +149,14 @@ def test_call_without_a_schedule_costs_only_the_period_in_which_it_started(offse
     assert node.count_warnings("22:13:20+00:00, because it has already started") == 1
 
 
+@pytest.mark.parametrize(("schedule", "seconds"), [(PERIODIC, 5), (CronSchedule("0 3 * * *", UTC), 10)])
+def test_only_a_changed_schedule_restarts_the_wait_of_a_retry(schedule: Schedule, seconds: int) -> None:
+    node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)})
+    node.run(4)
+    assert node.lead(schedule).wait_for_run() == pytest.approx(seconds, abs=1)
+    assert (node.record.period_ms, node.record.attempt) == (NOW_MS, 2)
+
+
 def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
     node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)}).start(None)
     assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == 1
