@@ -10,6 +10,7 @@ returned. These invariants hold:
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
    It does not matter which schedule wrote the record. An announced run that is overdue is made or counted as skipped.
+7. A leader that has no run records an unfinished attempt as lost, so that no job appears to run forever.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -236,7 +237,7 @@ class Scheduler:
             if job.run is not None and job.run.stage is _Stage.ANNOUNCING and not job.run.version:
                 job.run.version = local.states_version
 
-    def _has_current_view(self) -> bool:
+    def _ensure_current_view(self) -> bool:
         """Return True if the view is current, and otherwise request the exchanges that make it so."""
         if self._leadership.contact.is_view_current:
             return True
@@ -251,19 +252,24 @@ class Scheduler:
     def _plan(self, job: _Job) -> list[Effect]:
         """Record the next attempt of a job that this node leads, if it is due."""
         last = self.records.highest.get(job.role, _NO_RUN)
-        if job.schedule is None:
-            if job.finished_token == self._leadership.get_token(job.role):
-                return []
-        else:
+        if job.schedule is not None:
             self._update_period(job, job.schedule)
             if last.period_ms >= job.period[1]:  # A leader whose clock is ahead has been through this period.
                 return []
         # A leader that wakes from a pause must learn of its successor before it blames anybody or runs anything.
         if last.outcome == Outcome.RUNNING:
-            return self._record_loss(job, last) if self._has_current_view() else []
+            return self._record_loss(job, last) if self._ensure_current_view() else []
+        return self._plan_call(job, last) if job.schedule is None else self._plan_period(job, last)
+
+    def _plan_call(self, job: _Job, last: RunRecord) -> list[Effect]:
+        """Call a job without a schedule, unless it has returned in this tenure."""
+        if job.finished_token == self._leadership.get_token(job.role):
+            return []
+        return self._start(job, last, _continue_after(last, self._build_first_attempt(job, last)))
+
+    def _plan_period(self, job: _Job, last: RunRecord) -> list[Effect]:
+        """Start the current period if it is due, and otherwise continue the recorded one."""
         first = self._build_first_attempt(job, last)
-        if job.schedule is None:
-            return self._start(job, last, _continue_after(last, first))
         if self._is_due(job, last):
             return self._start(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
         effects = self._correct_next_run(job, last) + self._report_omitted_period(job, last)
@@ -306,8 +312,14 @@ class Scheduler:
         return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
 
     def _correct_next_run(self, job: _Job, last: RunRecord) -> list[Effect]:
-        """Let the recorded period end with the current one, so that all members know when a run is owed."""
-        if last.next_ms == job.period[1] or not self._has_current_view():
+        """Let the recorded period end with the current one, so that all members know when a run is owed.
+
+        A job without a periodic record gets its first one.
+
+        Returns:
+            The report of any overdue runs that the old record announced.
+        """
+        if last.next_ms == job.period[1] or not self._ensure_current_view():
             return []
         # The calls of a job without a schedule must not turn into attempts that are retried.
         record = last if last.is_periodic else _NO_RUN._replace(period_ms=last.period_ms)
@@ -319,7 +331,7 @@ class Scheduler:
         """Warn once about a current period that is not due, unless ``last`` is one of its attempts."""
         start_ms = job.period[0]
         is_attempted = last.period_ms == start_ms and last.attempt > 0
-        if is_attempted or job.omitted_ms == start_ms or not self._has_current_view():
+        if is_attempted or job.omitted_ms == start_ms or not self._ensure_current_view():
             return []
         job.omitted_ms = start_ms
         if last.period_ms < start_ms:
@@ -331,7 +343,7 @@ class Scheduler:
 
     def _start(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[Effect]:
         """Send ``attempt`` to the disk, unless it must still wait."""
-        if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._has_current_view()):
+        if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._ensure_current_view()):
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
         job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
@@ -391,7 +403,9 @@ class Scheduler:
         if not (is_acknowledged or self.timer.has_come(run.deadline)):
             return []
         # The wait may have been long enough for a pause or a partition.
-        return self._execute(job, run) if self._leadership.may_start_work(job.role) and self._has_current_view() else []
+        if self._leadership.may_start_work(job.role) and self._ensure_current_view():
+            return self._execute(job, run)
+        return []
 
     def _execute(self, job: _Job, run: _Run) -> list[Effect]:
         now, record = self._state.now, run.record
@@ -406,7 +420,7 @@ class Scheduler:
         # A leader on the other side of a partition may have written a higher record, but this run goes on.
         # Without a current view, the record could be that of a successor.
         last = self.records.highest.get(job.role, _NO_RUN)
-        if last != run.record and self._has_current_view():
+        if last != run.record and self._ensure_current_view():
             if job.schedule is None:
                 run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
             elif last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:

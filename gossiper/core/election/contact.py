@@ -45,7 +45,7 @@ class Contact:
         self._silence_seconds = to_wait_seconds(SILENCE_INTERVALS, self._interval_seconds)
         self._replied_at = state.now.monotonic
         self._last_peer: str | None = None
-        self._exchanged_at = self._recovered_at = self._outdated_until = NEVER
+        self._exchanged_at = self._recovering_until = self._outdated_until = NEVER
         self._needs_exchanges = False
 
     def record_reply(self, peer: str | None) -> None:
@@ -56,13 +56,13 @@ class Contact:
         """Record that a peer has just sent everything that this node lacked."""
         self._exchanged_at = self._state.now.monotonic
 
-    def record_pause(self, seconds: float) -> None:
-        """Record that this process was paused for so long that its peers may have replaced it."""
-        self._recovered_at = self._state.now.monotonic + AFTER_PAUSE_INTERVALS * self._interval_seconds
+    def record_pause(self, late_seconds: float) -> None:
+        """Record that a pause has made a round so late that the peers may have replaced this node."""
+        self._recovering_until = self._state.now.monotonic + AFTER_PAUSE_INTERVALS * self._interval_seconds
         # After a long silence, the successor may be a new member that this node has yet to meet. If shorter pauses
         # counted, a single process that blocks often would never run a job.
-        if seconds > self._silence_seconds:
-            self._outdated_until = self._recovered_at
+        if late_seconds > self._silence_seconds:
+            self._outdated_until = self._recovering_until
 
     def request_exchanges(self) -> None:
         """Have the engine exchange digests after this event, because a claim or a run needs a current view."""
@@ -85,7 +85,7 @@ class Contact:
             # In a reload, two new members may discover each other just as they learn that the old ones have stopped.
             return all(peers.get_unjudged_until(member) <= now for member in peers.absent)
         return (
-            self._exchanged_at >= self._recovered_at
+            self._exchanged_at >= self._recovering_until
             and now - self._exchanged_at < CURRENT_INTERVALS * self._interval_seconds
         )
 

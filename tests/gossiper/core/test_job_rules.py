@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from datetime import UTC
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -192,6 +193,29 @@ def test_run_that_was_paused_does_not_replace_the_record_of_a_successor() -> Non
     node.learn_record(record)
     node.run(1)
     assert node.record == record
+
+
+@pytest.mark.parametrize("schedule", [None, PERIODIC])
+@pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.FAILED])
+@pytest.mark.parametrize("order", list(permutations(["pause", "rival", "finish"])), ids="-".join)
+def test_attempt_of_a_vanished_rival_does_not_stay_running(
+    schedule: Schedule | None, outcome: Outcome, order: tuple[str, ...]
+) -> None:
+    node = Worker(2).start(schedule)
+    period_ms = node.record.period_ms + (500 if schedule is None else 0)
+    rival = node.record._replace(period_ms=period_ms, attempt=2, token=node.token + 9)
+    for event in order:
+        if event == "pause":
+            node.advance(3)
+        elif event == "rival":
+            node.learn_record(rival)
+        else:
+            node.finish(outcome)
+        node.run(1)
+    node.run(8)
+    is_repeated = len(node.list_effects(StartRun)) > 1
+    assert (node.record.outcome == Outcome.RUNNING) == is_repeated
+    assert not (is_repeated and outcome is Outcome.SUCCEEDED)
 
 
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
