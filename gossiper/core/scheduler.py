@@ -359,7 +359,7 @@ class Scheduler:
         # fate says nothing about the job, and the delay could cost a short period. A token is a time in microseconds.
         if not last.attempt or attempt.token < min(last.token, 1000 * last.started_ms):
             return NEVER
-        return self.records.changed_at[job.role] + compute_delay(last, attempt.period_ms)
+        return self.records.changed_at[job.role] + _compute_delay(last, attempt.period_ms)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Record that an earlier leader has not finished its attempt."""
@@ -497,7 +497,18 @@ _DESCRIPTIONS: Final = {
 }
 
 
-def compute_delay(last: RunRecord, period_ms: int) -> float:
+def predict_next_attempt(last: RunRecord, ended_ms: int) -> int:
+    """Return the earliest start of the periodic attempt that follows ``last``. Both times are in Unix milliseconds."""
+    next_period_ms = last.next_ms
+    if seconds := _compute_delay(last, last.next_ms):
+        next_period_ms = max(next_period_ms, ended_ms + round(1000 * seconds))
+    if last.is_settled:
+        return next_period_ms
+    retry_ms = ended_ms + round(1000 * _compute_delay(last, last.period_ms))
+    return min(retry_ms, next_period_ms)
+
+
+def _compute_delay(last: RunRecord, period_ms: int) -> float:
     """Return the seconds between the end of the attempt ``last`` and the start of one for ``period_ms``."""
     seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0
     if last.is_periodic and last.period_ms == period_ms:
@@ -537,7 +548,7 @@ def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[Effect]:
     count = len(list(islice(starts_ms, SKIPS_COUNTED_MAX)))
     text = (
         f"the job {job.role!r} has skipped {count} period(s) since {_format_time(last.next_ms)}, because no "
-        "leader was ready or an earlier run had not finished"
+        "leader was ready, an earlier run had not finished, or the job had crashed repeatedly"
     )
     return [Count("gossiper_job_periods_skipped_total", job.role, count, "role"), Warn(None, text)]
 

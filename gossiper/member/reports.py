@@ -27,7 +27,7 @@ from gossiper.core.jobs.records import Outcome, RunRecord
 from gossiper.core.jobs.schedule import to_datetime
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, UserEvent
-from gossiper.core.scheduler import compute_delay
+from gossiper.core.scheduler import predict_next_attempt
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
@@ -119,8 +119,8 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
     is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms >= record.period_ms
     if is_punctual or not record.is_success_owed:
         owed_ms = record.next_ms
-    if not record.is_settled and record.outcome != Outcome.RUNNING:
-        next_run_ms = min(next_run_ms, round(1000 * (changed_wall + compute_delay(record, record.period_ms))))
+    if record.outcome != Outcome.RUNNING:
+        next_run_ms = predict_next_attempt(record, round(1000 * changed_wall))
     return replace(
         report,
         period=to_datetime(record.period_ms) if record.attempt else None,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import math
 from datetime import UTC
-from itertools import permutations
 from typing import Any
 
 import pytest
@@ -30,11 +29,12 @@ from gossiper.core.effects import (
     Warn,
 )
 from gossiper.core.jobs.records import Outcome, RunRecord, merge_records, parse_records
-from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule
+from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule, to_datetime
 from gossiper.core.messages import GossipDigestSyn
 from gossiper.core.roles import Claim, format_rows
 from gossiper.core.versions import COUNTERS_PER_TICK
 from gossiper.limits import JOB_RECORDS_MAX, TOKEN_MAX
+from gossiper.member.reports import build_job_reports
 
 A, B = list_peers(2)
 #: A test starts at 22:13:20 UTC, together with a period. Its node leads 700 ms later.
@@ -158,6 +158,18 @@ def test_only_a_changed_schedule_restarts_the_wait_of_a_retry(schedule: Schedule
     assert (node.record.period_ms, node.record.attempt) == (NOW_MS, 2)
 
 
+@pytest.mark.parametrize("interval_ms", [5000, 20_000, PERIOD_MS])
+@pytest.mark.parametrize("attempt", [1, 2, 3])
+@pytest.mark.parametrize("crash_count", [0, 2, 3])
+def test_next_attempt_starts_at_the_reported_time(interval_ms: int, attempt: int, crash_count: int) -> None:
+    last = build_record(Outcome.RUNNING, attempt=attempt, crash_count=crash_count, next_ms=NOW_MS + interval_ms)
+    node = Worker(saved_runs={ROLE: last}).lead(IntervalSchedule(interval_ms))
+    node.run(1)
+    (report,) = build_job_reports(node.engine, node.engine.state.now)
+    node.wait_for_run(100)
+    assert report.next_run_at == to_datetime(node.record.started_ms)
+
+
 def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
     node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)}).start(None)
     assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == 1
@@ -197,7 +209,7 @@ def test_run_that_was_paused_does_not_replace_the_record_of_a_successor() -> Non
 
 @pytest.mark.parametrize("schedule", [None, PERIODIC])
 @pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.FAILED])
-@pytest.mark.parametrize("order", list(permutations(["pause", "rival", "finish"])), ids="-".join)
+@pytest.mark.parametrize("order", list(itertools.permutations(["pause", "rival", "finish"])), ids="-".join)
 def test_attempt_of_a_vanished_rival_does_not_stay_running(
     schedule: Schedule | None, outcome: Outcome, order: tuple[str, ...]
 ) -> None:
