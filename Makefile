@@ -20,7 +20,7 @@ cluster: setup  ## Start five nodes and open a web page from which you can kill 
 docs: setup-dev  ## Build the documentation site in build/site
 	@$(PYTHON_IN_VENV) -m scripts.docs
 
-test: setup-dev  ## Run the static checks and the fast tests (at most 4 minutes on two cores)
+test: setup-dev  ## Run the static checks and the fast tests (about 5 minutes on two cores)
 	@$(PYTHON_IN_VENV) -m scripts.check --tests fast -- $(ARGS)
 
 test-slow:  ## Run the other tests: database servers, browser, guides, wheel. May install system packages
