@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from damage import damage_store
 from repair_cluster import memory_cluster, run_repair, wait_until
 
 from antientropy import (
@@ -32,14 +33,6 @@ FULL = TokenRange.full()
 ROWS = [
     Row(b"key%d" % number, 1 + number, b"" if number % 7 == 0 else b"value", number % 7 == 0) for number in range(900)
 ]
-
-
-def damage_values(path: Path) -> None:
-    """Change the values in the data file of a store, which may be open."""
-    with (path / "data.mdb").open("r+b") as file:
-        damaged = file.read().replace(b"value", b"valve")
-        file.seek(0)
-        file.write(damaged)
 
 
 def corrupt_leaf(replica: Replica) -> None:
@@ -114,7 +107,7 @@ async def test_service_finds_damage_in_the_background(tmp_path: Path) -> None:
         async with memory_cluster(store, config=RepairConfig(scrub_period_seconds=0.5)) as cluster:
             service = cluster[0].service
             await service.describe("kv")
-            damage_values(tmp_path)
+            damage_store(tmp_path, b"value", b"valve")
             await wait_until(lambda: service.metrics.value("antientropy_scrub_failures_total", keyspace="kv") > 0, 30)
         assert store.failure
 
@@ -129,11 +122,11 @@ async def test_repair_names_a_damaged_replica_and_repairs_the_others(
     with LmdbRowStore(tmp_path, durable=False) as store:
         store.apply(ROWS)
         if not is_indexed:
-            damage_values(tmp_path)
+            damage_store(tmp_path, b"value", b"valve")
         async with memory_cluster(healthy, store, empty) as cluster:
             if is_indexed:
                 await cluster[1].service.describe("kv")
-                damage_values(tmp_path)
+                damage_store(tmp_path, b"value", b"valve")
             for _ in range(2):
                 last = (await run_repair(cluster[0], RepairOptions(mode=mode)))[-1]
                 assert last.state is RepairState.PARTIAL, last.message
@@ -149,7 +142,7 @@ async def test_sharded_node_with_a_damaged_store_fails_and_is_not_ready(tmp_path
             await node.wait_ready(timeout_seconds=30)
             await node.write({row.key: row.value for row in ROWS})
             assert not node.gossiper.not_ready_reason()
-            damage_values(tmp_path)
+            damage_store(tmp_path, b"value", b"valve")
             with pytest.raises(RequestError, check=lambda error: error.reason == "storage"):
                 await node.get(ROWS[1].key)
             await wait_until(lambda: "corrupt" in node.gossiper.not_ready_reason(), 30)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from damage import damage_store
 from full_disk import build_file_size_limit_prefix
 from kv_nodes import fails_with
 
@@ -264,10 +265,7 @@ def test_node_whose_store_has_failed_exits_with_an_error(node_factory: NodeFacto
     node = node_factory()
     with node.client() as client:
         client.put(b"account", b"balance=1000")
-        with (node.data_dir / "rows" / "data.mdb").open("r+b") as file:
-            damaged = file.read().replace(b"balance=1000", b"balance=9000")
-            file.seek(0)
-            file.write(damaged)
+        damage_store(node.data_dir / "rows", b"balance=1000", b"balance=9000")
         with fails_with("storage"):
             client.get(b"account")
     assert node.wait() == 1

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from damage import damage_store
 from kv_nodes import InProcessNodes, create_client, fails_with, wait_until
 
 from antientropy.core.rows import Row
@@ -62,10 +63,7 @@ async def test_damaged_replica_neither_serves_nor_spreads_its_rows(
     async with create_client(cluster[0]) as client:
         await client.write([Mutation(key, value) for key, value in rows.items()])
     await wait_until(lambda: all(node.store.row_count == len(rows) for node in cluster))
-    with (nodes.directory / "1" / "rows" / "data.mdb").open("r+b") as file:
-        damaged = file.read().replace(b"balance=1000", b"balance=9000")
-        file.seek(0)
-        file.write(damaged)
+    damage_store(nodes.directory / "1" / "rows", b"balance=1000", b"balance=9000")
 
     async with create_client(cluster[0]) as client:
         with fails_with("storage"):
