@@ -100,10 +100,20 @@ def _limit_time(cpu_seconds: float, wall_seconds: float) -> None:
     signal.setitimer(signal.ITIMER_REAL, wall_seconds)
 
 
-def _classify(result: str | signal.Signals) -> str:
-    if isinstance(result, str):
-        return result
-    return "timeout" if result in {signal.SIGPROF, signal.SIGALRM} else "killed"
+def _classify(failure: str | signal.Signals) -> str:
+    """Return a mutant's outcome, given the failure report of its tests or the signal that ended them."""
+    if not failure:
+        return "survived"
+    return "timeout" if failure in {signal.SIGPROF, signal.SIGALRM} else "killed"
+
+
+def _check_baseline(run_tests: Callable[[], str], situation: str) -> None:
+    """Run unmutated tests in a child process, and raise a BaselineError that says how they failed."""
+    failure = _run_forked(run_tests)
+    if isinstance(failure, signal.Signals):
+        raise BaselineError(f"{situation}, the tests were terminated by {failure.name}")
+    if failure:
+        raise BaselineError(f"{situation}, {failure}")
 
 
 @contextmanager
@@ -191,8 +201,7 @@ class Runner:
         for name in dependencies:  # imported once here instead of once per mutant
             with suppress(ImportError), warnings.catch_warnings(action="ignore"):
                 importlib.import_module(name)
-        if _run_forked(partial(self._run_in_new_session, self._source)) != "survived":
-            raise BaselineError(f"the tests of {self._path.name} failed on unmutated code in a new pytest session")
+        _check_baseline(partial(self._run_in_new_session, self._source), "in a new pytest session")
         outcomes = {}
         for mutant in mutants:
             outcomes[mutant.id] = _classify(_run_forked(partial(self._run_in_new_session, mutant.apply(self._source))))
@@ -237,8 +246,7 @@ class Runner:
                 raise BaselineError(f"the unmutated tests were terminated by {baselines.name}")
             self._baselines = baselines
             # Reordering or forking must not fail a test, or every mutant would count as killed.
-            if _run_forked(partial(self._run_until_failure, items)) != "survived":
-                raise BaselineError("the unmutated tests failed when sorted by duration; remove their order dependence")
+            _check_baseline(partial(self._run_until_failure, items), "when sorted by duration")
             for mutant in mutants:
                 codes = list(_walk_functions(self._compile(mutant.apply(self._source))))
                 is_compatible = [code.co_freevars for code in codes] == [code.co_freevars for code in originals]
@@ -282,15 +290,17 @@ class Runner:
         return _classify(_run_forked(run))
 
     def _run_in_new_session(self, source: str) -> str:
-        outcomes: list[str] = []
+        """Import ``source`` and run the tests. Return the first failure report, or an empty string."""
+        failures: list[str] = []
         _limit_time(IMPORT_CPU_SECONDS_MAX, IMPORT_CPU_SECONDS_MAX * TIMEOUT_FACTOR)
         # A mutant that breaks the import is killed. One that fails a test may also leak a resource, which pytest raises
         # as a warning when the session ends.
         with suppress(BaselineError, pytest.PytestUnraisableExceptionWarning, ExceptionGroup):
-            self._start_session(source, self._tests, lambda items: outcomes.append(self._run_until_failure(items)))
-        return outcomes[0] if outcomes else "killed"
+            self._start_session(source, self._tests, lambda items: failures.append(self._run_until_failure(items)))
+        return failures[0] if failures else "pytest could not collect the tests"
 
     def _run_until_failure(self, items: list[pytest.Item]) -> str:
+        """Run the tests, fastest first. Return the first failure report, or an empty string."""
         # A mutated constant can change the id of a parametrized test, which then gets the limits of the slowest test.
         slowest = max(self._baselines.values(), key=lambda baseline: baseline.cpu_seconds)
         items = sorted(items, key=lambda item: self._baselines.get(item.nodeid, slowest).cpu_seconds)
@@ -301,6 +311,6 @@ class Runner:
                 TIMEOUT_FACTOR * baseline.cpu_seconds + slowest.cpu_seconds + CPU_MARGIN_SECONDS,
                 TIMEOUT_FACTOR * baseline.wall_seconds + slowest.wall_seconds + WALL_MARGIN_SECONDS,
             )
-            if _run_test(item, following):
-                return "killed"
-        return "survived"
+            if failure := _run_test(item, following):
+                return failure
+        return ""
