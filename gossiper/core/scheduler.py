@@ -10,7 +10,8 @@ returned. These invariants hold:
 5. A run, its timeout and its guard end with the tenure.
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
    It does not matter which schedule wrote the record. An announced run that is overdue is made or counted as skipped.
-7. A leader that has no run records an unfinished attempt as lost, so that no job appears to run forever.
+7. A leader that has no run records an unfinished attempt as lost, so that no job appears to run forever. It does so
+   once its view is current and the period of that attempt has started.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -250,7 +251,7 @@ class Scheduler:
     # -- before a run ------------------------------------------------------------------------------------------------
 
     def _plan(self, job: _Job) -> list[Effect]:
-        """Record the next attempt of a job that this node leads, if it is due."""
+        """Record the loss of an unfinished attempt of a job that this node leads, or else the attempt that is due."""
         last = self.records.highest.get(job.role, _NO_RUN)
         if job.schedule is not None:
             self._update_period(job, job.schedule)
@@ -314,7 +315,7 @@ class Scheduler:
     def _correct_next_run(self, job: _Job, last: RunRecord) -> list[Effect]:
         """Let the recorded period end with the current one, so that all members know when a run is owed.
 
-        A job without a periodic record gets its first one.
+        A job without a periodic record gets a SCHEDULED record.
 
         Returns:
             The report of any overdue runs that the old record announced.
@@ -362,7 +363,7 @@ class Scheduler:
         return self.records.changed_at[job.role] + _compute_delay(last, attempt.period_ms)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
-        """Record that an earlier leader has not finished its attempt."""
+        """Record that another leader has not finished its attempt."""
         is_stable = not last.is_periodic and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
         self.timer.wake_at(self._state.now.monotonic)
@@ -498,8 +499,9 @@ _DESCRIPTIONS: Final = {
 
 
 def predict_next_attempt(last: RunRecord, ended_ms: int) -> int:
-    """Return the earliest start of the periodic attempt that follows ``last``. Both times are in Unix milliseconds."""
+    """Estimate the start of the periodic attempt that follows ``last``. Both times are in Unix milliseconds."""
     next_period_ms = last.next_ms
+    # Without a wait, the time of a late job stays in the past.
     if seconds := _compute_delay(last, last.next_ms):
         next_period_ms = max(next_period_ms, ended_ms + round(1000 * seconds))
     if last.is_settled:

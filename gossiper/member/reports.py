@@ -89,7 +89,11 @@ class JobReport:
     period: datetime | None = None
     """The period of the latest attempt. It is None for a function of ``run_while_leader``."""
     next_run_at: datetime | None = None
-    """The earliest time of the next attempt of a periodic job. It is in the past if the job is late."""
+    """This node's estimate of the next attempt of a periodic job. During a run, it is the start of the next period.
+
+    The wait after a failure or a crash counts from when this node learned of it. To find out whether the job is late,
+    use ``overdue_seconds``.
+    """
     overdue_seconds: float = 0.0
     """The time since a periodic job was first due without having succeeded. It is 0 during a punctual first attempt."""
 

@@ -161,13 +161,26 @@ def test_only_a_changed_schedule_restarts_the_wait_of_a_retry(schedule: Schedule
 @pytest.mark.parametrize("interval_ms", [5000, 20_000, PERIOD_MS])
 @pytest.mark.parametrize("attempt", [1, 2, 3])
 @pytest.mark.parametrize("crash_count", [0, 2, 3])
-def test_next_attempt_starts_at_the_reported_time(interval_ms: int, attempt: int, crash_count: int) -> None:
-    last = build_record(Outcome.RUNNING, attempt=attempt, crash_count=crash_count, next_ms=NOW_MS + interval_ms)
+@pytest.mark.parametrize("outcome", [Outcome.RUNNING, Outcome.SUCCEEDED])
+def test_next_attempt_starts_at_the_reported_time(
+    interval_ms: int, attempt: int, crash_count: int, outcome: Outcome
+) -> None:
+    last = build_record(outcome, attempt=attempt, crash_count=crash_count, next_ms=NOW_MS + interval_ms)
     node = Worker(saved_runs={ROLE: last}).lead(IntervalSchedule(interval_ms))
     node.run(1)
     (report,) = build_job_reports(node.engine, node.engine.state.now)
     node.wait_for_run(100)
     assert report.next_run_at == to_datetime(node.record.started_ms)
+
+
+def test_reported_time_is_the_next_period_during_a_run_and_the_retry_after_its_failure() -> None:
+    node = Worker().start()
+    (running,) = build_job_reports(node.engine, node.engine.state.now)
+    node.finish(Outcome.FAILED)
+    (failed,) = build_job_reports(node.engine, node.engine.state.now)
+    node.wait_for_run(100)
+    assert running.next_run_at == to_datetime(NOW_MS + PERIOD_MS)
+    assert failed.next_run_at == to_datetime(node.record.started_ms)
 
 
 def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
@@ -197,6 +210,14 @@ def test_frequent_short_pauses_do_not_stop_the_jobs_of_a_single_member() -> None
         node.finish(Outcome.SUCCEEDED)
         node.advance(4)
         assert node.wait_for_run() < 1
+
+
+@pytest.mark.parametrize(("pause_seconds", "wait_seconds"), [(9.5, 0), (11.5, 5)])
+def test_lone_leader_waits_only_after_a_long_pause(pause_seconds: float, wait_seconds: int) -> None:
+    node = Worker().start(IntervalSchedule(4000))
+    node.finish(Outcome.SUCCEEDED)
+    node.advance(pause_seconds)
+    assert node.wait_for_run() == pytest.approx(wait_seconds, abs=1)
 
 
 def test_run_that_was_paused_does_not_replace_the_record_of_a_successor() -> None:
