@@ -37,7 +37,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_job_outcome{role,outcome}": "1 for the state of the latest attempt. outcome is scheduled, running, "
         "succeeded, failed, timed_out, interrupted, lost or abandoned.",
         "gossiper_job_last_run_timestamp_seconds{role}": "Unix time at which the latest attempt started.",
-        "gossiper_job_next_run_timestamp_seconds{role}": "Unix time of the next attempt of a periodic job.",
+        "gossiper_job_next_run_timestamp_seconds{role}": "Unix time at which the next period of a job is due.",
         "gossiper_job_overdue_seconds{role}": "Seconds since a periodic job was first due without having succeeded. "
         "It is 0 during a punctual first attempt.",
         "gossiper_calls_total{outcome}": "Direct calls that this node has made. outcome is succeeded, remote_error, "

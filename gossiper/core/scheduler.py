@@ -498,18 +498,6 @@ _DESCRIPTIONS: Final = {
 }
 
 
-def predict_next_attempt(last: RunRecord, ended_ms: int) -> int:
-    """Estimate the start of the periodic attempt that follows ``last``. Both times are in Unix milliseconds."""
-    next_period_ms = last.next_ms
-    # Without a wait, the time of a late job stays in the past.
-    if seconds := _compute_delay(last, last.next_ms):
-        next_period_ms = max(next_period_ms, ended_ms + round(1000 * seconds))
-    if last.is_settled:
-        return next_period_ms
-    retry_ms = ended_ms + round(1000 * _compute_delay(last, last.period_ms))
-    return min(retry_ms, next_period_ms)
-
-
 def _compute_delay(last: RunRecord, period_ms: int) -> float:
     """Return the seconds between the end of the attempt ``last`` and the start of one for ``period_ms``."""
     seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0

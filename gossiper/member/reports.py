@@ -27,7 +27,6 @@ from gossiper.core.jobs.records import Outcome, RunRecord
 from gossiper.core.jobs.schedule import to_datetime
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, UserEvent
-from gossiper.core.scheduler import predict_next_attempt
 from gossiper.core.versions import Now
 from gossiper.explain.recorder import Recorder
 from peerkit.logs import get_logger
@@ -80,8 +79,9 @@ class JobReport:
     outcome: str = ""
     """The state of the latest attempt, or an empty string if none is known.
 
-    It is "running", "succeeded", "failed", "timed_out", "interrupted", "lost", or "abandoned" if the period has no
-    attempt left. A periodic job that waits for its first attempt is "scheduled".
+    It is "running", "succeeded", "failed", "timed_out" or "interrupted". It is "lost" if its tenure has ended without
+    a known result, and "abandoned" once a leader has given up the period. A periodic job that waits for its first
+    attempt is "scheduled".
     """
     attempt: int = 0
     started_at: datetime | None = None
@@ -89,10 +89,9 @@ class JobReport:
     period: datetime | None = None
     """The period of the latest attempt. It is None for a function of ``run_while_leader``."""
     next_run_at: datetime | None = None
-    """This node's estimate of the next attempt of a periodic job. During a run, it is the start of the next period.
+    """The time at which the next period of a periodic job is due. It is in the past if that period is late.
 
-    The wait after a failure or a crash counts from when this node learned of it. To find out whether the job is late,
-    use ``overdue_seconds``.
+    Retries of the current period and the wait after crashes do not change it.
     """
     overdue_seconds: float = 0.0
     """The time since a periodic job was first due without having succeeded. It is 0 during a punctual first attempt."""
@@ -100,18 +99,20 @@ class JobReport:
 
 def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
     """Return a report for each role that has a candidate, sorted by role."""
-    records, reports = engine.scheduler.records, []
+    reports = []
     for role in engine.leadership.list_roles():
         report = JobReport(role, engine.leadership.leaders.get(role))
-        if (record := records.highest.get(role)) is not None:
-            report = _describe_run(report, record, now.wall - (now.monotonic - records.changed_at[role]), now)
+        if (record := engine.scheduler.records.highest.get(role)) is not None:
+            report = _describe_run(report, record, now)
         reports.append(report)
     return tuple(reports)
 
 
-def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now: Now) -> JobReport:
-    # Only the next leader records the loss of an attempt, and there may never be one.
-    if record.outcome == Outcome.RUNNING and report.leader is None:
+def _describe_run(report: JobReport, record: RunRecord, now: Now) -> JobReport:
+    """Add the latest attempt to ``report``. Members that know the same record and leader must report the same."""
+    # A run ends with its tenure. Only an idle leader with the job records the loss, and there may never be one.
+    has_tenure_ended = report.leader is None or report.leader.token != record.token
+    if record.outcome == Outcome.RUNNING and has_tenure_ended:
         record = record._replace(outcome=Outcome.LOST)
     started_at = to_datetime(record.started_ms) if record.attempt else None
     report = replace(
@@ -119,16 +120,14 @@ def _describe_run(report: JobReport, record: RunRecord, changed_wall: float, now
     )
     if not record.is_periodic:
         return report
-    next_run_ms, owed_ms = record.next_ms, record.owed_ms
+    owed_ms = record.owed_ms
     is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms >= record.period_ms
     if is_punctual or not record.is_success_owed:
         owed_ms = record.next_ms
-    if record.outcome != Outcome.RUNNING:
-        next_run_ms = predict_next_attempt(record, round(1000 * changed_wall))
     return replace(
         report,
         period=to_datetime(record.period_ms) if record.attempt else None,
-        next_run_at=to_datetime(next_run_ms),
+        next_run_at=to_datetime(record.next_ms),
         overdue_seconds=max(0.0, now.wall - owed_ms / 1000),
     )
 

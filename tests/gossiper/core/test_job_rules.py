@@ -29,7 +29,7 @@ from gossiper.core.effects import (
     Warn,
 )
 from gossiper.core.jobs.records import Outcome, RunRecord, merge_records, parse_records
-from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule, to_datetime
+from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule
 from gossiper.core.messages import GossipDigestSyn
 from gossiper.core.roles import Claim, format_rows
 from gossiper.core.versions import COUNTERS_PER_TICK
@@ -158,31 +158,6 @@ def test_only_a_changed_schedule_restarts_the_wait_of_a_retry(schedule: Schedule
     assert (node.record.period_ms, node.record.attempt) == (NOW_MS, 2)
 
 
-@pytest.mark.parametrize("interval_ms", [5000, 20_000, PERIOD_MS])
-@pytest.mark.parametrize("attempt", [1, 2, 3])
-@pytest.mark.parametrize("crash_count", [0, 2, 3])
-@pytest.mark.parametrize("outcome", [Outcome.RUNNING, Outcome.SUCCEEDED])
-def test_next_attempt_starts_at_the_reported_time(
-    interval_ms: int, attempt: int, crash_count: int, outcome: Outcome
-) -> None:
-    last = build_record(outcome, attempt=attempt, crash_count=crash_count, next_ms=NOW_MS + interval_ms)
-    node = Worker(saved_runs={ROLE: last}).lead(IntervalSchedule(interval_ms))
-    node.run(1)
-    (report,) = build_job_reports(node.engine, node.engine.state.now)
-    node.wait_for_run(100)
-    assert report.next_run_at == to_datetime(node.record.started_ms)
-
-
-def test_reported_time_is_the_next_period_during_a_run_and_the_retry_after_its_failure() -> None:
-    node = Worker().start()
-    (running,) = build_job_reports(node.engine, node.engine.state.now)
-    node.finish(Outcome.FAILED)
-    (failed,) = build_job_reports(node.engine, node.engine.state.now)
-    node.wait_for_run(100)
-    assert running.next_run_at == to_datetime(NOW_MS + PERIOD_MS)
-    assert failed.next_run_at == to_datetime(node.record.started_ms)
-
-
 def test_retry_is_abandoned_when_the_job_loses_its_schedule() -> None:
     node = Worker(saved_runs={ROLE: build_record(Outcome.FAILED)}).start(None)
     assert node.get_metric("gossiper_job_periods_abandoned_total", role=ROLE) == 1
@@ -249,6 +224,15 @@ def test_attempt_of_a_vanished_rival_does_not_stay_running(
     is_repeated = len(node.list_effects(StartRun)) > 1
     assert (node.record.outcome == Outcome.RUNNING) == is_repeated
     assert not (is_repeated and outcome is Outcome.SUCCEEDED)
+
+
+def test_attempt_of_a_vanished_rival_is_reported_as_lost_during_the_run_of_an_earlier_period() -> None:
+    node = Worker(2).start()
+    node.advance(100)
+    node.learn_record(build_record(Outcome.RUNNING, 1, token=node.token + 9))
+    node.run(8)
+    (report,) = build_job_reports(node.engine, node.engine.state.now)
+    assert (report.outcome, node.list_effects(EndRun)) == ("lost", [])
 
 
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:

@@ -356,6 +356,42 @@ async def test_attempt_of_the_only_candidate_is_reported_as_lost_after_its_crash
     assert (report.outcome, report.leader, report.overdue_seconds > 20) == ("lost", None, True)
 
 
+@cluster_of(2)
+@pytest.mark.parametrize("is_periodic", [False, True])
+async def test_crashed_attempt_is_reported_as_lost_under_a_leader_without_the_job(
+    cluster: Members, is_periodic: bool
+) -> None:
+    member, observer = cluster.nodes
+    job = Job(lambda _: asyncio.sleep(DAY))
+    if is_periodic:
+        job.add_to(member)
+    else:
+        member.run_while_leader("job", partial(job.run, member))
+    await asyncio.sleep(5)
+    successor = await cluster.start_node(metadata={"role": "job"})
+    assert observer.jobs()[0].outcome == "running"
+    await cluster.kill(member)
+    await asyncio.sleep(30)
+    for (report,) in (observer.jobs(), successor.jobs()):
+        assert report.leader is not None
+        assert (report.outcome, report.overdue_seconds > 30) == ("lost", is_periodic)
+
+
+@cluster_of(4)
+@pytest.mark.parametrize("does_crash", [False, True])
+async def test_old_and_new_members_report_the_next_period_whatever_happens_to_the_attempts(
+    cluster: Members, does_crash: bool
+) -> None:
+    seed, *workers = cluster.nodes
+    job = Job(cluster.kill if does_crash else fail).add_to(*workers)
+    observers = [seed]
+    for _ in range(4):
+        observers.append(await cluster.start_node())
+        await asyncio.sleep(25)
+        assert {observer.jobs()[0].next_run_at for observer in observers} == {job.runs[0].period + timedelta(days=1)}
+    assert len(job.runs) == 3
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 

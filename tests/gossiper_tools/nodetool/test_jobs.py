@@ -57,7 +57,7 @@ async def test_jobs_lists_every_role(observer: AsyncGossiper, capsys: pytest.Cap
     assert (text.status, text.err) == (0, "")
     leader, duration = re.escape(report.leader.endpoint), r"\d+ (s|min|h|d)"
     patterns = [
-        rf"broken +{leader} +{duration} ago +(failed|running) +\d +(in {duration}|now) +{duration}",
+        rf"broken +{leader} +{duration} ago +(failed|running) +\d +in {duration} +{duration}",
         rf"healthy +{leader} +{duration} ago +succeeded +1 +in {duration} +-",
         r"vacant +\(none\)( +-){5}",
     ]
