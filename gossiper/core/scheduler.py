@@ -11,7 +11,7 @@ returned. These invariants hold:
 6. The recorded period lasts, and keeps its attempts, until a period of the leader's schedule is due (see ``_is_due``).
    It does not matter which schedule wrote the record. An announced run that is overdue is made or counted as skipped.
 7. A leader that has no run records an unfinished attempt as lost, so that no job appears to run forever. It does so
-   once its view is current and the period of that attempt has started.
+   once its view is current, and its schedule, if any, has reached the period of that attempt.
 
 A job without a schedule runs once per tenure, and again whenever it fails.
 """
@@ -251,7 +251,7 @@ class Scheduler:
     # -- before a run ------------------------------------------------------------------------------------------------
 
     def _plan(self, job: _Job) -> list[Effect]:
-        """Record the loss of an unfinished attempt of a job that this node leads, or else the attempt that is due."""
+        """As the leader, record an unfinished attempt as lost, or start the attempt that is due."""
         last = self.records.highest.get(job.role, _NO_RUN)
         if job.schedule is not None:
             self._update_period(job, job.schedule)
@@ -363,7 +363,7 @@ class Scheduler:
         return self.records.changed_at[job.role] + _compute_delay(last, attempt.period_ms)
 
     def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
-        """Record that another leader has not finished its attempt."""
+        """Record that the attempt of another tenure has not finished."""
         is_stable = not last.is_periodic and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
         self.timer.wake_at(self._state.now.monotonic)
@@ -499,7 +499,7 @@ _DESCRIPTIONS: Final = {
 
 
 def _compute_delay(last: RunRecord, period_ms: int) -> float:
-    """Return the seconds between the end of the attempt ``last`` and the start of one for ``period_ms``."""
+    """Return the seconds to wait between learning the outcome of ``last`` and an attempt for ``period_ms``."""
     seconds = CRASH_SECONDS[min(last.crash_count, len(CRASH_SECONDS) - 1)] if last.outcome != Outcome.SUCCEEDED else 0.0
     if last.is_periodic and last.period_ms == period_ms:
         return max(seconds, RETRY_SECONDS[min(last.attempt, len(RETRY_SECONDS)) - 1])

@@ -109,8 +109,8 @@ def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
 
 
 def _describe_run(report: JobReport, record: RunRecord, now: Now) -> JobReport:
-    """Add the latest attempt to ``report``. Members that know the same record and leader must report the same."""
-    # A run ends with its tenure. Only an idle leader with the job records the loss, and there may never be one.
+    """Add the latest attempt to ``report``. Nothing is predicted, because only the leader knows its own waits."""
+    # A run ends with its tenure. Recording the loss takes a leader with the job and no run, which may never come.
     has_tenure_ended = report.leader is None or report.leader.token != record.token
     if record.outcome == Outcome.RUNNING and has_tenure_ended:
         record = record._replace(outcome=Outcome.LOST)

@@ -295,9 +295,11 @@ class Runner:
         _limit_time(IMPORT_CPU_SECONDS_MAX, IMPORT_CPU_SECONDS_MAX * TIMEOUT_FACTOR)
         # A mutant that breaks the import is killed. One that fails a test may also leak a resource, which pytest raises
         # as a warning when the session ends.
-        with suppress(BaselineError, pytest.PytestUnraisableExceptionWarning, ExceptionGroup):
+        try:
             self._start_session(source, self._tests, lambda items: failures.append(self._run_until_failure(items)))
-        return failures[0] if failures else "pytest could not collect the tests"
+        except (BaselineError, pytest.PytestUnraisableExceptionWarning, ExceptionGroup) as error:
+            failures.append(repr(error))
+        return failures[0]
 
     def _run_until_failure(self, items: list[pytest.Item]) -> str:
         """Run the tests, fastest first. Return the first failure report, or an empty string."""
