@@ -30,6 +30,10 @@ class Claim(NamedTuple):
     """1 if the member has a job for the role, and 0 if it only publishes the role."""
 
 
+#: The claim of a member whose job is stuck. If it published none, its peers would stop reporting the job.
+SUSPENDED_CLAIM: Final = Claim(passed_token=TOKEN_MAX, has_job=1)
+
+
 def is_valid_role(role: str) -> bool:
     """Return True if ``role`` can be the name of a role."""
     return role.isprintable() and 0 < len(role.encode()) <= ROLE_BYTES_MAX

@@ -60,7 +60,7 @@ CRASH_SECONDS: Final = (0.0, 0.0, 0.0, 10.0, 60.0)
 STABLE_SECONDS: Final = 60.0
 #: The number of consecutive failures after which a leader passes its role on, so the third attempt runs elsewhere.
 FAILURES_MAX: Final = 2
-#: How long a function may take to return after its run has ended, before its member stops being a candidate.
+#: How long a function may take to return after its run has ended, before its member becomes ineligible to lead.
 STUCK_SECONDS: Final = 1.0
 #: How long a member keeps its role after a run although it is not serving. The watchdog needs this to see it recover.
 RECOVERY_SECONDS: Final = 2.0
@@ -512,7 +512,8 @@ def _find_owed_time(last: RunRecord, first: RunRecord) -> int:
     """Return the time since which a success is owed when the ``first`` attempt of a period follows ``last``."""
     if last.is_success_owed:
         return last.owed_ms
-    return first.period_ms if last.is_over_at(first.period_ms) else first.started_ms
+    # The delay of an outage must outlast the return of a leader, or a broken worker would resolve the alert.
+    return last.next_ms if last.is_over_at(first.started_ms) else first.started_ms
 
 
 def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:

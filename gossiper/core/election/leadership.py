@@ -38,7 +38,7 @@ from gossiper.core.identity.local import LocalEndpoint
 from gossiper.core.lifecycle import Lifecycle, Phase
 from gossiper.core.member import NEVER, Member
 from gossiper.core.messages import Liveness, ViewRequest
-from gossiper.core.roles import ROLE_KEY, Claim, format_rows, is_valid_role, read_claims
+from gossiper.core.roles import ROLE_KEY, SUSPENDED_CLAIM, Claim, format_rows, is_valid_role, read_claims
 from gossiper.core.state import ClusterState
 from gossiper.core.timer import Timer
 from gossiper.core.versions import to_wait_seconds
@@ -175,7 +175,7 @@ class Leadership:
         self._needs_step = True
 
     def set_suspended(self, role: str, *, is_suspended: bool) -> None:
-        """Withdraw the candidacy for ``role``, or restore it."""
+        """Make this node ineligible for ``role``, or eligible again."""
         if is_suspended:
             self._suspended_roles.add(role)
             self._wake()
@@ -462,8 +462,8 @@ class Leadership:
 
     def _list_substitutes(self, role: str) -> list[Member]:
         """Return the live peers that could lead ``role``."""
-        live_peers = self._state.peers.live
-        return [member for member in self._claims.get(role, {}) if member in live_peers and self._is_serving(member)]
+        candidates = [member for member, claim in self._claims.get(role, {}).items() if claim != SUSPENDED_CLAIM]
+        return [member for member in candidates if member in self._state.peers.live and self._is_serving(member)]
 
     def _find_rank(self, role: str) -> int:
         """Return the number of eligible peers that claim ``role`` before this node."""
@@ -489,13 +489,15 @@ class Leadership:
     # -- output ------------------------------------------------------------------------------------------------------
 
     def _build_claim(self, role: str) -> Claim:
+        if role in self._suspended_roles:
+            return SUSPENDED_CLAIM
         return self._candidacies[role].claim._replace(has_job=int(role in self._job_roles))
 
     def _publish_claims(self) -> None:
         local, claims = self._state.table.local, {}
         for role in self._candidacies:
             claim = self._build_claim(role)
-            if claim != Claim() and role not in self._suspended_roles:  # The key "role" shows a plain candidacy.
+            if claim != Claim():  # The key "role" shows a plain candidacy.
                 claims[role] = claim
         value = format_rows(claims)
         if value != local.get(ApplicationState.LEADERSHIP) and self._local.can_publish:

@@ -31,7 +31,7 @@ from gossiper.core.effects import (
 from gossiper.core.jobs.records import Outcome, RunRecord, merge_records, parse_records
 from gossiper.core.jobs.schedule import CronSchedule, IntervalSchedule, Schedule
 from gossiper.core.messages import GossipDigestSyn
-from gossiper.core.roles import Claim, format_rows
+from gossiper.core.roles import SUSPENDED_CLAIM, Claim, format_rows
 from gossiper.core.versions import COUNTERS_PER_TICK
 from gossiper.limits import JOB_RECORDS_MAX, TOKEN_MAX
 from gossiper.member.reports import build_job_reports
@@ -285,7 +285,8 @@ def test_attempt_of_a_worker_that_shares_the_file_is_not_repeated(
         (build_record(Outcome.RUNNING, period_ms=NOW_MS + 9), 10, {"period_ms": NOW_MS + 9, "attempt": 2}),
         (build_record(Outcome.SUCCEEDED, period_ms=NOW_MS + 9), math.inf, {"attempt": 1}),
         (build_record(Outcome.SUCCEEDED, next_ms=NOW_MS + 900), math.inf, {"next_ms": NOW_MS + PERIOD_MS}),
-        (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 700}),
+        (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS + 9}),
+        (build_record(Outcome.SUCCEEDED, -1, next_ms=NOW_MS + 900), 0, {"owed_ms": NOW_MS + 700}),
         (build_record(Outcome.ABANDONED, -1, next_ms=NOW_MS + 9), 0, {"owed_ms": NOW_MS - PERIOD_MS - 7}),
         (build_record(Outcome.INTERRUPTED, -1, next_ms=0, owed_ms=0), 0, {"owed_ms": NOW_MS + 700}),
     ],
@@ -432,7 +433,7 @@ def test_crashes_before_a_stable_run_do_not_count(age_ms: int, seconds: int, cra
 def test_stuck_function_suspends_the_candidacy(schedule: Schedule | None, result: Outcome, outcome: Outcome) -> None:
     node = Worker().start(schedule, timeout_seconds=3)
     assert node.run_until(lambda: node.list_effects(EndRun) == [EndRun(ROLE)]) == 3
-    assert (node.run_until(lambda: not node.token), node.claim) == (1, None)
+    assert (node.run_until(lambda: not node.token), node.claim) == (1, SUSPENDED_CLAIM)
     node.run(2)
     node.finish(result)
     assert (node.record.outcome, node.count_warnings("timed out")) == (outcome, 1)
@@ -495,6 +496,16 @@ def test_member_gets_time_to_recover_after_a_run() -> None:
     node.finish(Outcome.SUCCEEDED)
     node.handle(HealthChangeRequested(serving=False))
     assert node.run_until(lambda: not node.token) == 2
+
+
+def test_role_is_not_passed_to_a_peer_whose_job_is_stuck() -> None:
+    node = Worker(2).start(IntervalSchedule(1000))
+    token = node.token
+    node.learn_claim(A, SUSPENDED_CLAIM)
+    for _ in range(3):
+        node.finish(Outcome.FAILED)
+        node.wait_for_run()
+    assert node.token == token
 
 
 @pytest.mark.parametrize("has_job", [0, 1])

@@ -392,6 +392,47 @@ async def test_old_and_new_members_report_the_next_period_whatever_happens_to_th
     assert len(job.runs) == 3
 
 
+@cluster_of(2)
+async def test_job_that_is_stuck_on_its_only_candidate_is_reported_as_overdue(cluster: Members) -> None:
+    async def ignore_timeout(_member: AsyncGossiper) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(DAY)
+        await asyncio.sleep(60)
+
+    member, observer = cluster.nodes
+    Job(ignore_timeout, interval_seconds=DAY, timeout_seconds=3).add_to(member)
+    await asyncio.sleep(30)
+    (report,) = observer.jobs()
+    assert (report.outcome, report.leader, report.overdue_seconds > 20) == ("timed_out", None, True)
+
+
+@cluster_of(2)
+@pytest.mark.parametrize("behavior", [fail, lambda _: asyncio.sleep(DAY)], ids=["fails", "hangs"])
+async def test_delay_of_an_outage_counts_until_the_next_success(cluster: Members, behavior: Behavior) -> None:
+    member, observer = cluster.nodes
+    job = Job(interval_seconds=10).add_to(member)
+    await asyncio.sleep(5)
+    member.set_health(serving=False, reason="drained")
+    await asyncio.sleep(40)
+    overdue_seconds, run_count = observer.jobs()[0].overdue_seconds, len(job.runs)
+    job.behavior = behavior
+    member.set_health(serving=True)
+    for seconds in range(1, 30):
+        await asyncio.sleep(1)
+        assert observer.jobs()[0].overdue_seconds == pytest.approx(overdue_seconds + seconds)
+    assert len(job.runs) > run_count
+
+
+@cluster_of(2)
+async def test_observer_that_restarts_during_an_outage_counts_the_worker_as_down(cluster: Members) -> None:
+    observer, worker = cluster.nodes
+    await cluster.kill(worker)
+    await asyncio.sleep(30)
+    observer = await cluster.restart(observer)
+    await asyncio.sleep(300)
+    assert observer.metrics.value("gossiper_members", liveness="down") == 1
+
+
 # -- real threads and files --------------------------------------------------------------------------------------------
 
 
