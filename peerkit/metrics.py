@@ -86,10 +86,12 @@ class Metrics:
             **labels: The label values of the series.
 
         Returns:
-            The current value, or 0 if the series has never been set.
+            The current value, or 0 if there is no such series.
         """
-        series = (name, tuple(sorted(labels.items())))
-        return self._gauges.get(series, 0) + sum(counts.get(series, 0) for counts in self._counters.copy().values())
+        for sample in self.samples():
+            if sample.name == name and dict(sample.labels) == labels:
+                return sample.value
+        return 0
 
     def add_source(
         self, source: Callable[[], Iterable[Sample]], descriptions: Mapping[str, str] = MappingProxyType({})
