@@ -30,7 +30,8 @@ class Claim(NamedTuple):
     """1 if the member has a job for the role, and 0 if it only publishes the role."""
 
 
-#: The claim of a member whose job is stuck. If it published none, its peers would stop reporting the job.
+#: The claim of a member that cannot lead until its job's function returns. Its ``passed_token`` is the very end of the
+#: line. If it published no claim, its peers would stop reporting the job.
 SUSPENDED_CLAIM: Final = Claim(passed_token=TOKEN_MAX, has_job=1)
 
 

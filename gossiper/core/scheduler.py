@@ -60,7 +60,7 @@ CRASH_SECONDS: Final = (0.0, 0.0, 0.0, 10.0, 60.0)
 STABLE_SECONDS: Final = 60.0
 #: The number of consecutive failures after which a leader passes its role on, so the third attempt runs elsewhere.
 FAILURES_MAX: Final = 2
-#: How long a function may take to return after its run has ended, before its member becomes ineligible to lead.
+#: How long a function may take to return after its run has ended, before its member is suspended from the role.
 STUCK_SECONDS: Final = 1.0
 #: How long a member keeps its role after a run although it is not serving. The watchdog needs this to see it recover.
 RECOVERY_SECONDS: Final = 2.0
@@ -272,7 +272,9 @@ class Scheduler:
         """Start the current period if it is due, and otherwise continue the recorded one."""
         first = self._build_first_attempt(job, last)
         if self._is_due(job, last):
-            return self._start(job, last, first._replace(owed_ms=_find_owed_time(last, first)))
+            # The delay of an outage must outlast the return of a leader, or a broken worker would resolve the alert.
+            owed_ms = min(last.due_ms, first.started_ms) if last.is_periodic else first.started_ms
+            return self._start(job, last, first._replace(owed_ms=owed_ms))
         effects = self._correct_next_run(job, last) + self._report_omitted_period(job, last)
         if not last.is_settled:
             retry = first._replace(period_ms=last.period_ms, attempt=last.attempt + 1, owed_ms=last.owed_ms)
@@ -484,7 +486,9 @@ class Scheduler:
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
             effects.append(Warn(None, text))
-        if outcome is not Outcome.SUCCEEDED and record.is_periodic and record.attempt > len(RETRY_SECONDS):
+        if outcome is Outcome.SUCCEEDED:
+            record = record._replace(owed_ms=self._state.now.wall_ms)
+        elif record.is_periodic and record.attempt > len(RETRY_SECONDS):
             outcome = Outcome.ABANDONED
             effects += _report_abandonment(job.role, record)
         self.records.merge({job.role: record._replace(outcome=outcome)})
@@ -506,14 +510,6 @@ def _compute_delay(last: RunRecord, period_ms: int) -> float:
     if not last.is_periodic and last.outcome in (Outcome.FAILED, Outcome.TIMED_OUT):
         return RESTART_SECONDS[min(last.attempt, len(RESTART_SECONDS)) - 1]
     return seconds
-
-
-def _find_owed_time(last: RunRecord, first: RunRecord) -> int:
-    """Return the time since which a success is owed when the ``first`` attempt of a period follows ``last``."""
-    if last.is_success_owed:
-        return last.owed_ms
-    # The delay of an outage must outlast the return of a leader, or a broken worker would resolve the alert.
-    return last.next_ms if last.is_over_at(first.started_ms) else first.started_ms
 
 
 def _continue_after(last: RunRecord, first: RunRecord) -> RunRecord:

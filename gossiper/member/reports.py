@@ -94,7 +94,11 @@ class JobReport:
     Retries of the current period and the wait after crashes do not change it.
     """
     overdue_seconds: float = 0.0
-    """The time since a periodic job was first due without having succeeded. It is 0 during a punctual first attempt."""
+    """The time since a periodic job was first due without having succeeded.
+
+    While a punctual first attempt runs, it is 0 until the period ends. Such an attempt starts within a minute of being
+    due, while no earlier period is owed.
+    """
 
 
 def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
@@ -120,15 +124,12 @@ def _describe_run(report: JobReport, record: RunRecord, now: Now) -> JobReport:
     )
     if not record.is_periodic:
         return report
-    owed_ms = record.owed_ms
-    is_punctual = record.outcome == Outcome.RUNNING and record.attempt == 1 and owed_ms >= record.period_ms
-    if is_punctual or not record.is_success_owed:
-        owed_ms = record.next_ms
+    due_ms = record.next_ms if record.outcome == Outcome.RUNNING and record.is_punctual else record.due_ms
     return replace(
         report,
         period=to_datetime(record.period_ms) if record.attempt else None,
         next_run_at=to_datetime(record.next_ms),
-        overdue_seconds=max(0.0, now.wall - owed_ms / 1000),
+        overdue_seconds=max(0.0, now.wall - due_ms / 1000),
     )
 
 

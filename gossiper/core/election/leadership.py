@@ -460,10 +460,14 @@ class Leadership:
 
     # -- candidates --------------------------------------------------------------------------------------------------
 
+    def _could_lead(self, member: Member, claim: Claim) -> bool:
+        """Return True if a candidate is serving and is not suspended."""
+        return claim != SUSPENDED_CLAIM and self._is_serving(member)
+
     def _list_substitutes(self, role: str) -> list[Member]:
         """Return the live peers that could lead ``role``."""
-        candidates = [member for member, claim in self._claims.get(role, {}).items() if claim != SUSPENDED_CLAIM]
-        return [member for member in candidates if member in self._state.peers.live and self._is_serving(member)]
+        live_peers, claims = self._state.peers.live, self._claims.get(role, {})
+        return [member for member, claim in claims.items() if member in live_peers and self._could_lead(member, claim)]
 
     def _find_rank(self, role: str) -> int:
         """Return the number of eligible peers that claim ``role`` before this node."""
@@ -480,10 +484,12 @@ class Leadership:
     def _is_irreplaceable(self, member: Member) -> bool:
         """Return True if a member that is not alive could lead a role for which no other candidate is available."""
         for role, claims in self._claims.items():
-            if member not in claims or role in self.leaders or self._list_substitutes(role):
+            if member not in claims or not self._could_lead(member, claims[member]):
                 continue
-            if role not in self._candidacies or not self._is_serving(self._state.table.local):
-                return self._is_serving(member)
+            if role in self.leaders or self._list_substitutes(role):
+                continue
+            if role not in self._candidacies or not self._could_lead(self._state.table.local, self._build_claim(role)):
+                return True
         return False
 
     # -- output ------------------------------------------------------------------------------------------------------

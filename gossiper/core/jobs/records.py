@@ -24,6 +24,8 @@ from gossiper.limits import JOB_RECORDS_MAX, ROLES_PER_MEMBER_MAX
 
 #: How far a period may be ahead of the local clock, unless the period itself is longer.
 AHEAD_MS_MAX: Final = 60_000
+#: How long after it was due a first attempt may start and still be punctual. This covers a failover.
+PUNCTUAL_MS_MAX: Final = 60_000
 #: The latest time in a record, which is in the year 9000. Later ones cannot be shown as dates.
 _TIME_MS_MAX: Final = 222_000_000_000_000
 
@@ -60,7 +62,7 @@ class RunRecord(NamedTuple):
     """The start of the next period, or 0 if the job has no schedule."""
     started_ms: int
     owed_ms: int
-    """The time since which a success is owed. It is the start of a period, or of the job's first attempt."""
+    """The time since which a success is owed. After a success, it is the end of that run."""
     crash_count: int
     """The number of consecutive attempts that were lost soon after their start."""
 
@@ -83,6 +85,17 @@ class RunRecord(NamedTuple):
     def is_settled(self) -> bool:
         """Whether the period needs no further attempt. Without a schedule, a period has only one."""
         return not self.is_success_owed or self.outcome == Outcome.ABANDONED
+
+    @property
+    def due_ms(self) -> int:
+        """The time from which a periodic job owes its next success. A success settles the periods that it outlasted."""
+        return self.owed_ms if self.is_success_owed else max(self.owed_ms, self.next_ms)
+
+    @property
+    def is_punctual(self) -> bool:
+        """Whether this is a first attempt that started on time, while no earlier period was owed."""
+        is_on_time = self.started_ms - self.owed_ms <= PUNCTUAL_MS_MAX
+        return self.attempt == 1 and is_on_time and self.owed_ms >= self.period_ms
 
     def is_over_at(self, time_ms: int) -> bool:
         """Return True if the next period was announced for ``time_ms`` or earlier."""

@@ -88,7 +88,8 @@ def test_run_is_saved_and_published_before_it_starts(size: int, poll_ms: int) ->
     assert node.published == node.disk == {ROLE: record}
     assert node.list_effects(StartRun) == [StartRun(ROLE, node.token, NOW_MS, 1)]
     node.finish(Outcome.SUCCEEDED)
-    assert node.published == node.disk == {ROLE: record._replace(outcome=Outcome.SUCCEEDED)}
+    ended_ms = node.engine.state.now.wall_ms
+    assert node.published == node.disk == {ROLE: record._replace(outcome=Outcome.SUCCEEDED, owed_ms=ended_ms)}
     writes = (node.list_effects(SaveRecords), node.table.local.states_version)
     node.run(3)
     assert (node.list_effects(SaveRecords), node.table.local.states_version) == writes
@@ -496,6 +497,15 @@ def test_member_gets_time_to_recover_after_a_run() -> None:
     node.finish(Outcome.SUCCEEDED)
     node.handle(HealthChangeRequested(serving=False))
     assert node.run_until(lambda: not node.token) == 2
+
+
+@pytest.mark.parametrize(("claim", "expected"), [(Claim(has_job=1), True), (SUSPENDED_CLAIM, False)])
+def test_stuck_member_depends_on_a_silent_peer_unless_that_is_stuck_too(claim: Claim, expected: bool) -> None:
+    node = Worker(2).start(timeout_seconds=1)
+    node.learn_claim(A, claim)
+    node.run(3)
+    node.lose(A)
+    assert node.engine.state.peers.is_irreplaceable(node.get_member(A)) is expected
 
 
 def test_role_is_not_passed_to_a_peer_whose_job_is_stuck() -> None:

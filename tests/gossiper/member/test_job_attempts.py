@@ -408,12 +408,16 @@ async def test_job_that_is_stuck_on_its_only_candidate_is_reported_as_overdue(cl
 
 @cluster_of(2)
 @pytest.mark.parametrize("behavior", [fail, lambda _: asyncio.sleep(DAY)], ids=["fails", "hangs"])
-async def test_delay_of_an_outage_counts_until_the_next_success(cluster: Members, behavior: Behavior) -> None:
+@pytest.mark.parametrize(("interval_seconds", "late_seconds"), [(10, 35), (200, 61)])
+async def test_delay_of_an_outage_counts_until_the_next_success(
+    cluster: Members, behavior: Behavior, interval_seconds: int, late_seconds: int
+) -> None:
     member, observer = cluster.nodes
-    job = Job(interval_seconds=10).add_to(member)
+    job = Job(interval_seconds=interval_seconds).add_to(member)
     await asyncio.sleep(5)
     member.set_health(serving=False, reason="drained")
-    await asyncio.sleep(40)
+    await asyncio.sleep(1)
+    await cluster.wait_until(lambda: observer.jobs()[0].overdue_seconds > late_seconds, timeout_seconds=300)
     overdue_seconds, run_count = observer.jobs()[0].overdue_seconds, len(job.runs)
     job.behavior = behavior
     member.set_health(serving=True)
@@ -423,11 +427,20 @@ async def test_delay_of_an_outage_counts_until_the_next_success(cluster: Members
     assert len(job.runs) > run_count
 
 
+@cluster_of(1)
+async def test_success_of_a_run_that_outlasts_its_period_ends_the_delay(cluster: Members) -> None:
+    (member,) = cluster.nodes
+    job = Job(lambda _: asyncio.sleep(25), interval_seconds=10).add_to(member)
+    await cluster.wait_until(lambda: len(job.runs) == 3, timeout_seconds=60)
+    assert member.jobs()[0].overdue_seconds == 0
+
+
 @cluster_of(2)
 async def test_observer_that_restarts_during_an_outage_counts_the_worker_as_down(cluster: Members) -> None:
     observer, worker = cluster.nodes
     await cluster.kill(worker)
     await asyncio.sleep(30)
+    await cluster.stop(observer)
     observer = await cluster.restart(observer)
     await asyncio.sleep(300)
     assert observer.metrics.value("gossiper_members", liveness="down") == 1
