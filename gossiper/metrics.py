@@ -28,7 +28,7 @@ TEXTS: Final = MappingProxyType(
         "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
         "gossiper_job_runs_total{outcome}": "Attempts of jobs whose end this node has recorded. outcome is succeeded, "
-        "failed, timed_out, interrupted or lost.",
+        "failed, timed_out, interrupted or lost. An attempt that succeeds after it was ended counts under both.",
         "gossiper_job_periods_skipped_total{role}": "Periods in which a job was not started, as counted by its leader.",
         "gossiper_job_periods_abandoned_total{role}": "Periods in which a job was started but did not succeed, as "
         "counted by its leader.",

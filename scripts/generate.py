@@ -69,8 +69,7 @@ errors, overdue jobs, overdue repairs and lost partitions. Each alert's descript
 
 `GossiperJobOverdue` fires when a periodic job has been [overdue](nodetool.md#check-the-jobs) for more than five
 minutes. Every member reports all jobs, so one `gossiper run --web 7300` in the cluster is enough for it. That member
-also keeps reporting while all workers are down. If it restarts meanwhile, it knows no roles, and the alert resolves.
-Give it a `data_dir`, so that it remembers the workers and `MemberDown` still fires."""
+also keeps reporting while all workers are down, even after a restart with its disk."""
 METRICS_FOOTER = """
 ## Table comparison metrics
 

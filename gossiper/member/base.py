@@ -334,7 +334,8 @@ class GossiperBase:
         """List the roles of the cluster. Any member can do this, whether or not it has the jobs.
 
         Returns:
-            The leader, the latest run and the next run of each role that has a candidate, sorted by role.
+            The leader, the latest run and the next run of each role that has a candidate or a recent run, sorted by
+            role.
 
         Raises:
             NotRunningError: The gossiper has not been started.

@@ -102,11 +102,12 @@ class JobReport:
 
 
 def build_job_reports(engine: GossipEngine, now: Now) -> tuple[JobReport, ...]:
-    """Return a report for each role that has a candidate, sorted by role."""
-    reports = []
-    for role in engine.leadership.list_roles():
+    """Return a report for each role that has a candidate or a recent record, sorted by role."""
+    records, reports = engine.scheduler.records, []
+    # A claim vanishes with its member, which is just when the job must be reported as overdue.
+    for role in sorted({*engine.leadership.list_roles(), *records.find_recent()}):
         report = JobReport(role, engine.leadership.leaders.get(role))
-        if (record := engine.scheduler.records.highest.get(role)) is not None:
+        if (record := records.highest.get(role)) is not None:
             report = _describe_run(report, record, now)
         reports.append(report)
     return tuple(reports)

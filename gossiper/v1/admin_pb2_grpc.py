@@ -134,7 +134,7 @@ class GossipAdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListJobs(self, request, context):
-        """Lists each role that has a candidate, with its leader and the runs of its job. The node need not have the jobs.
+        """Lists each known role, with its leader and the runs of its job. The node need not have the jobs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

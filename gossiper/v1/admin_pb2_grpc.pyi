@@ -36,7 +36,7 @@ class GossipAdminServiceStub:
     GetFailureDetector: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetFailureDetectorRequest, _admin_pb2.GetFailureDetectorResponse]
     GetNodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetNodeInfoRequest, _admin_pb2.GetNodeInfoResponse]
     ListJobs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]
-    """Lists each role that has a candidate, with its leader and the runs of its job. The node need not have the jobs."""
+    """Lists each known role, with its leader and the runs of its job. The node need not have the jobs."""
     Explain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
@@ -75,7 +75,7 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     GetFailureDetector: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetFailureDetectorRequest, _admin_pb2.GetFailureDetectorResponse]  # type: ignore[assignment]
     GetNodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetNodeInfoRequest, _admin_pb2.GetNodeInfoResponse]  # type: ignore[assignment]
     ListJobs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]  # type: ignore[assignment]
-    """Lists each role that has a candidate, with its leader and the runs of its job. The node need not have the jobs."""
+    """Lists each known role, with its leader and the runs of its job. The node need not have the jobs."""
     Explain: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequest, _admin_pb2.ExplainResponse]  # type: ignore[assignment]
     """Explains why the node considers an endpoint up or down, and what to do about it. The node probes the endpoint and
     asks live peers, which may take two seconds. Fails with INVALID_ARGUMENT if the name is malformed or ambiguous.
@@ -135,7 +135,7 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListJobsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListJobsResponse, _abc.Awaitable[_admin_pb2.ListJobsResponse]]:
-        """Lists each role that has a candidate, with its leader and the runs of its job. The node need not have the jobs."""
+        """Lists each known role, with its leader and the runs of its job. The node need not have the jobs."""
 
     @_abc_1.abstractmethod
     def Explain(

@@ -176,13 +176,17 @@ class RunRecords:
         self._published = {peer: each for peer, each in self._published.items() if table.get(peer.endpoint) is peer}
         self.merge(*self._published.values())
 
+    def find_recent(self) -> dict[str, RunRecord]:
+        """Return the records whose period ended at most ``GONE_EXPIRE_SECONDS`` ago. Other jobs count as deleted."""
+        oldest_ms = self._state.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
+        return {role: record for role, record in self.highest.items() if _get_end_ms(record) >= oldest_ms}
+
     def build_value(self, led_roles: Collection[str]) -> str | None:
         """Return the JOB_RUNS value that this node should publish."""
         published = parse_records(self._state.table.local.get(ApplicationState.JOB_RUNS))
         roles = [role for role in self.highest if role in led_roles]
-        oldest_ms = self._state.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
-        for role, record in self.highest.items():
-            if role in led_roles or _get_end_ms(record) < oldest_ms:  # The latter belongs to a job that was removed.
+        for role, record in self.find_recent().items():
+            if role in led_roles:
                 continue
             # Two members that publish the same record must not both withdraw it.
             if record == published.get(role) or not self._is_published(role, record):

@@ -236,6 +236,14 @@ def test_attempt_of_a_vanished_rival_is_reported_as_lost_during_the_run_of_an_ea
     assert (report.outcome, node.list_effects(EndRun)) == ("lost", [])
 
 
+def test_job_without_a_candidate_is_reported_until_three_days_after_its_next_run() -> None:
+    due_ms = NOW_MS - 3 * 86_400_000 + 5000
+    node = Worker(saved_runs={ROLE: build_record(Outcome.SUCCEEDED, period_ms=due_ms - PERIOD_MS, next_ms=due_ms)})
+    for roles in ([ROLE], []):
+        node.run(3)
+        assert [report.role for report in build_job_reports(node.engine, node.engine.state.now)] == roles
+
+
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
     node = Worker(2).start()
     node.finish(Outcome.SUCCEEDED)

@@ -436,14 +436,19 @@ async def test_success_of_a_run_that_outlasts_its_period_ends_the_delay(cluster:
 
 
 @cluster_of(2)
-async def test_observer_that_restarts_during_an_outage_counts_the_worker_as_down(cluster: Members) -> None:
+@pytest.mark.parametrize("restarted", ["observer", "worker"])
+async def test_job_stays_overdue_when_its_last_candidate_is_no_longer_known(cluster: Members, restarted: str) -> None:
     observer, worker = cluster.nodes
+    Job(interval_seconds=5).add_to(worker)
+    await asyncio.sleep(5)
     await cluster.kill(worker)
+    if restarted == "observer":
+        await cluster.stop(observer)
+        observer = await cluster.restart(observer)
+    else:
+        await cluster.restart(worker)
     await asyncio.sleep(30)
-    await cluster.stop(observer)
-    observer = await cluster.restart(observer)
-    await asyncio.sleep(300)
-    assert observer.metrics.value("gossiper_members", liveness="down") == 1
+    assert observer.metrics.value("gossiper_job_overdue_seconds", role="job") > 20
 
 
 # -- real threads and files --------------------------------------------------------------------------------------------
