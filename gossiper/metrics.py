@@ -28,12 +28,12 @@ TEXTS: Final = MappingProxyType(
         "gossiper_states_deferred_total": "States that did not fit in a message and were deferred to a later exchange.",
         "gossiper_leadership_claims_total": "Tenures that this node has started as the leader of a role.",
         "gossiper_job_runs_total{outcome}": "Attempts of jobs whose end this node has recorded. outcome is succeeded, "
-        "failed, timed_out, interrupted or lost. An attempt that succeeds after it was ended counts under both.",
+        "failed, timed_out, interrupted or lost. An attempt that succeeds after it was ended also counts as succeeded.",
         "gossiper_job_periods_skipped_total{role}": "Periods in which a job was not started, as counted by its leader.",
         "gossiper_job_periods_abandoned_total{role}": "Periods in which a job was started but did not succeed, as "
         "counted by its leader.",
         "gossiper_job_leader{role,endpoint}": "1 for the endpoint that leads the role, or 0 with an empty endpoint if "
-        "the role is vacant. Every member reports the job gauges of all roles that have a candidate.",
+        "the role is vacant. Every member reports the job gauges of all roles that it knows.",
         "gossiper_job_outcome{role,outcome}": "1 for the state of the latest attempt. outcome is scheduled, running, "
         "succeeded, failed, timed_out, interrupted, lost or abandoned.",
         "gossiper_job_last_run_timestamp_seconds{role}": "Unix time at which the latest attempt started.",

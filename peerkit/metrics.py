@@ -79,7 +79,7 @@ class Metrics:
         self._gauges[name, tuple(sorted(labels.items()))] = value
 
     def value(self, name: str, **labels: str) -> float:
-        """Return the value of a series.
+        """Return the value of a series, as :meth:`samples` yields it.
 
         Args:
             name: The name of the metric.
@@ -99,7 +99,7 @@ class Metrics:
         """Register a callback that supplies extra samples on each collection.
 
         Args:
-            source: A function that returns the samples.
+            source: A function that returns the samples. It must not read these metrics, which would call it again.
             descriptions: The help text of each metric that ``source`` supplies.
 
         Returns:

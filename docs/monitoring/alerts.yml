@@ -50,7 +50,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The job {{ $labels.role }} is overdue by {{ $value | humanizeDuration }}"
-          description: "Run nodetool jobs to see its leader and its last outcome, and then read that leader's log."
+          description: "Run nodetool jobs to see its leader and its last outcome, and then read that leader's log. If you have deleted the job, silence this alert for three days."
   - name: sharding
     rules:
       - alert: HandoffIsBlocked

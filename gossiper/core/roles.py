@@ -31,7 +31,7 @@ class Claim(NamedTuple):
 
 
 #: The claim of a member that cannot lead until its job's function returns. Its ``passed_token`` is the very end of the
-#: line. If it published no claim, its peers would stop reporting the job.
+#: line. If it published no claim, its peers would eventually take the job for deleted.
 SUSPENDED_CLAIM: Final = Claim(passed_token=TOKEN_MAX, has_job=1)
 
 

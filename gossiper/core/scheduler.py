@@ -100,6 +100,8 @@ class _Run:
     stage: _Stage
     deadline: float
     """The monotonic time at which the stage ends by itself."""
+    started_at: float
+    """The monotonic time that corresponds to ``record.started_ms``."""
     version: int = 0
     """The local version under which the record was published, or 0."""
 
@@ -309,7 +311,8 @@ class Scheduler:
         if start_ms <= last.period_ms:
             return False
         # A match that was announced is made up after an outage, however old it is.
-        if last.is_over_at(start_ms) or not isinstance(job.schedule, CronSchedule):
+        is_announced = last.is_periodic and last.next_ms <= start_ms
+        if is_announced or not isinstance(job.schedule, CronSchedule):
             return True
         added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
         return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
@@ -349,7 +352,8 @@ class Scheduler:
         if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._ensure_current_view()):
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
-        job.run = _Run(attempt, _Stage.SAVING, self._state.now.monotonic + RECORD_WAIT_SECONDS)
+        now = self._state.now.monotonic
+        job.run = _Run(attempt, _Stage.SAVING, deadline=now + RECORD_WAIT_SECONDS, started_at=now)
         self.timer.wake_at(job.run.deadline)
         effects = _report_skips(job, last, attempt.period_ms)
         if attempt.period_ms > last.period_ms and not last.is_settled:
@@ -454,6 +458,10 @@ class Scheduler:
         self._leadership.set_suspended(job.role, is_suspended=False)
         if run is None:
             return []
+        if outcome is Outcome.SUCCEEDED:
+            # A long run must not leave its job overdue. A wall clock that has jumped ahead would hide the next outage.
+            duration_ms = round(1000 * (self._state.now.monotonic - run.started_at))
+            run.record = run.record._replace(owed_ms=run.record.started_ms + duration_ms)
         if run.stage is _Stage.EXECUTING:
             return self._conclude(job, run, outcome)
         # A function that returns because it was told to has not done its work, and the shell reports that.
@@ -486,9 +494,7 @@ class Scheduler:
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
             effects.append(Warn(None, text))
-        if outcome is Outcome.SUCCEEDED:
-            record = record._replace(owed_ms=self._state.now.wall_ms)
-        elif record.is_periodic and record.attempt > len(RETRY_SECONDS):
+        if outcome is not Outcome.SUCCEEDED and record.is_periodic and record.attempt > len(RETRY_SECONDS):
             outcome = Outcome.ABANDONED
             effects += _report_abandonment(job.role, record)
         self.records.merge({job.role: record._replace(outcome=outcome)})

@@ -334,8 +334,8 @@ class GossiperBase:
         """List the roles of the cluster. Any member can do this, whether or not it has the jobs.
 
         Returns:
-            The leader, the latest run and the next run of each role that has a candidate or a recent run, sorted by
-            role.
+            The leader, the latest run and the next run of each known role, sorted by role. A job without a candidate
+            is known until three days after its next run was due.
 
         Raises:
             NotRunningError: The gossiper has not been started.

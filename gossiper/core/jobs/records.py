@@ -88,7 +88,7 @@ class RunRecord(NamedTuple):
 
     @property
     def due_ms(self) -> int:
-        """The time from which a periodic job owes its next success. A success settles the periods that it outlasted."""
+        """The time from which a periodic job owes its next success. It is never before the end of the last one."""
         return self.owed_ms if self.is_success_owed else max(self.owed_ms, self.next_ms)
 
     @property
@@ -96,10 +96,6 @@ class RunRecord(NamedTuple):
         """Whether this is a first attempt that started on time, while no earlier period was owed."""
         is_on_time = self.started_ms - self.owed_ms <= PUNCTUAL_MS_MAX
         return self.attempt == 1 and is_on_time and self.owed_ms >= self.period_ms
-
-    def is_over_at(self, time_ms: int) -> bool:
-        """Return True if the next period was announced for ``time_ms`` or earlier."""
-        return self.is_periodic and self.next_ms <= time_ms
 
     def is_plausible(self, now_ms: int) -> bool:
         """Return False if the record was written with a clock that was far ahead of ``now_ms``."""
@@ -177,7 +173,7 @@ class RunRecords:
         self.merge(*self._published.values())
 
     def find_recent(self) -> dict[str, RunRecord]:
-        """Return the records whose period ended at most ``GONE_EXPIRE_SECONDS`` ago. Other jobs count as deleted."""
+        """Return the records except those of deleted jobs, whose period ended over ``GONE_EXPIRE_SECONDS`` ago."""
         oldest_ms = self._state.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
         return {role: record for role, record in self.highest.items() if _get_end_ms(record) >= oldest_ms}
 

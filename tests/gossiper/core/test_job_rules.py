@@ -244,6 +244,18 @@ def test_job_without_a_candidate_is_reported_until_three_days_after_its_next_run
         assert [report.role for report in build_job_reports(node.engine, node.engine.state.now)] == roles
 
 
+def test_clock_that_jumps_ahead_during_a_run_does_not_hide_the_next_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Worker().start()
+    node.handle(JobsStopping())
+    with monkeypatch.context() as patch:
+        patch.setattr("scripted_peers.WALL", WALL + 86_400)
+        node.run(1)
+        node.finish(Outcome.SUCCEEDED)
+    node.run(110)
+    (report,) = build_job_reports(node.engine, node.engine.state.now)
+    assert (report.outcome, report.overdue_seconds > 10) == ("succeeded", True)
+
+
 def test_leader_that_was_paused_exchanges_digests_before_it_runs() -> None:
     node = Worker(2).start()
     node.finish(Outcome.SUCCEEDED)
