@@ -244,6 +244,25 @@ def test_job_without_a_candidate_is_reported_until_three_days_after_its_next_run
         assert [report.role for report in build_job_reports(node.engine, node.engine.state.now)] == roles
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_overdue"),
+    [
+        ({}, False),
+        ({"started_ms": NOW_MS + 60_000}, False),
+        ({"started_ms": NOW_MS + 60_001}, True),
+        ({"attempt": 2}, True),
+        ({"owed_ms": NOW_MS - 1}, True),
+    ],
+)
+def test_running_attempt_is_overdue_unless_it_is_punctual(fields: dict[str, int], is_overdue: bool) -> None:
+    node, record = Worker(2), build_record(Outcome.RUNNING, owed_ms=NOW_MS)._replace(**fields)
+    node.run(61)
+    node.learn_claim(A, Claim(record.token, record.token, has_job=1))
+    node.learn_record(record)
+    (report,) = build_job_reports(node.engine, node.engine.state.now)
+    assert (report.outcome, report.overdue_seconds > 0) == ("running", is_overdue)
+
+
 def test_clock_that_jumps_ahead_during_a_run_does_not_hide_the_next_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Worker().start()
     node.handle(JobsStopping())
