@@ -26,6 +26,8 @@ FAILOVER_SECONDS_MAX: Final = 1.0
 #: The time by which each rank delays a claim, and the time in which a claim reaches all members.
 _RANK_DELAY_SECONDS: Final = 2.0
 _RUMOUR_SECONDS: Final = 0.05
+#: The longest time before a candidate asks a voter again.
+_POLL_REPEAT_SECONDS_MAX: Final = 2.0
 #: The time between two replacements of a member during churn, and the share of it in which work must have an owner.
 CHURN_PERIOD_SECONDS: Final = 2.0
 AVAILABILITY_MIN: Final = 0.95
@@ -131,7 +133,9 @@ async def _check_handover(world: World) -> None:
         since = min(detections)
         if world.swarm.detection != "monitors":
             # With heartbeats, every member detects the crash by itself, and the next in rank may be the last to do so.
-            seconds_max += max(detections) - since
+            spread_seconds = max(detections) - since
+            # If it is the first, it repeats its poll after as long as that has lasted, up to a limit.
+            seconds_max += spread_seconds + min(spread_seconds, _POLL_REPEAT_SECONDS_MAX)
             # The successor waits for the turn of each member before it that has not detected the crash yet.
             seconds_max += _RANK_DELAY_SECONDS * (len(world.machines) - 1 - len(detections))
     seconds = successor.began_at - since
