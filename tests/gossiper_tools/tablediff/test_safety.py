@@ -89,6 +89,24 @@ def test_value_that_cannot_arrive_exactly_leaves_its_row_untouched(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("type_", ["text", "smallint", "integer", "bigint", "numeric", "boolean"])
+def test_dry_run_plans_only_the_arrays_that_the_server_keeps(new_database: NewDatabase, type_: str) -> None:
+    arrays = {"[1]": "{1}", '["1"]': "{1}", "[[1, null]]": "{{1,null}}", "[]": "{}"}
+    if type_ in ("text", "boolean"):
+        arrays["[true]"] = "{true}"
+    if type_ in ("text", "numeric"):
+        arrays['["NaN"]'] = "{NaN}"
+    a = create_table(new_database, P, "jsonb", *(f"'{text}'" for text in arrays))
+    b = create_table(new_database, P, f"{type_}[]")
+    converted_ids = {
+        str(number)
+        for number, (text, literal) in enumerate(arrays.items())
+        if run_sql(b, f"select to_jsonb('{literal}'::{type_}[]) <> '{text}'") == [(True,)]
+    }
+    assert {row.key["id"] for row in apply_repair(a, b, apply=False).unrepaired_rows} == converted_ids
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("type_", "value", "target_type", "existing", "expected"),
     [

@@ -12,6 +12,7 @@ import time
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -351,7 +352,9 @@ class _PostgresqlTarget(Target):
                 (self.table.sql_name, column.name),
             )
             return choose_uuid_format(self.fetch_samples(column), "hex" if modifier == 32 else "text")
-        return _encode_array if column.kind is Kind.LIST and field.kind is Kind.JSON else _encode_text
+        if column.kind is Kind.LIST and field.kind is Kind.JSON:
+            return partial(_encode_array, column.type)
+        return _encode_text
 
     def render_literal(self, parameter: Any) -> str:
         if parameter is None:
@@ -477,16 +480,28 @@ def _encode_text(value: str) -> str:
     return value
 
 
-def _encode_array(text: str) -> str:
+def _keeps_json_type(array_type: str, item: object) -> bool:
+    """Return True if an array would return ``item`` as the same type of JSON value."""
+    if array_type == "_bool":
+        return isinstance(item, bool)
+    if array_type in ("_int2", "_int4", "_int8", "_numeric"):
+        return isinstance(item, Decimal) or item in ("NaN", "Infinity", "-Infinity")  # JSON has these only as strings.
+    return isinstance(item, str)
+
+
+def _encode_array(array_type: str, text: str) -> str:
     """Convert a JSON array such as ``[1, "two", null]`` to a PostgreSQL array literal."""
 
     def render(item: object) -> str:
         if isinstance(item, list):
             return f"{{{','.join(map(render, item))}}}"
-        if isinstance(item, dict):
-            raise ValueError("an array cannot contain an object")  # noqa: TRY004 - The value is wrong, not the call.
+        if item is None:
+            return "NULL"
+        # The server would turn 1 into "1" or the reverse, which a script would not notice.
+        if not _keeps_json_type(array_type, item):
+            raise ValueError("an element does not have the type of the array")
         escaped = str(item).replace("\\", "\\\\").replace('"', '\\"')
-        return "NULL" if item is None else f'"{escaped}"'
+        return f'"{escaped}"'
 
     if not isinstance(content := parse_json(text), list):
         raise ValueError("it is not a JSON array")  # noqa: TRY004
