@@ -215,6 +215,10 @@ class Trial:
         if not is_complete and example.is_restricted and any(table.references for table in example.tables):
             # The repair may have added a reference to a row, which then changes only with suspended foreign keys.
             is_complete = self._undo(self.target.administrator_url, undo_file, allow)
+        if not is_complete and any(oracle.is_bound_by_deferrable_constraint(example, each) for each in example.tables):
+            # Such a constraint prevents the suspension of foreign keys. It must be the only obstacle.
+            self.target.make_unique_constraints_immediate()
+            is_complete = self._undo(self.target.administrator_url, undo_file, allow)
         assert is_complete, "the undo is incomplete"
         assert self._undo(self.target.url, undo_file, allow), "the second undo is incomplete"
 

@@ -269,6 +269,16 @@ class Database:
         if self.example.is_restricted:
             self._grant_privileges()
 
+    def make_unique_constraints_immediate(self) -> None:
+        """Replace the deferrable unique constraints of a PostgreSQL database with constraints that are not."""
+        constraints = self.session.run(
+            "select conrelid::regclass::text, quote_ident(conname), pg_get_constraintdef(oid) from pg_constraint"
+            " where contype = 'u' and condeferrable and connamespace = %s::regnamespace",
+            (self._name,),
+        )
+        for table, name, definition in constraints:
+            self._define(f"alter table {table} drop constraint {name}, add {definition.removesuffix(' DEFERRABLE')}")
+
     def find_sequence(self, table: Table) -> str:
         """Return the name of the PostgreSQL sequence that generates the key of `table`."""
         arguments = (self.quote(table.name), self.example.get_name(table.key[0].name, self.side))

@@ -220,6 +220,16 @@ def _has_deferrable_constraint(example: Example, table: Table) -> bool:
     return bool(table.unique) and table.is_unusual and example.engines[TARGET] == POSTGRESQL
 
 
+def _list_children(example: Example, table: Table) -> list[Table]:
+    return [each for each in example.tables if any(reference.parent is table for reference in each.references)]
+
+
+def is_bound_by_deferrable_constraint(example: Example, table: Table) -> bool:
+    """Return True if foreign keys refer to `table` that a deferrable unique constraint keeps from being suspended."""
+    children = _list_children(example, table)
+    return bool(children) and any(_has_deferrable_constraint(example, each) for each in (table, *children))
+
+
 def is_rejected(example: Example, table: Table) -> bool:
     """Return True if a repair must not write to `table`, because its triggers would fire."""
     can_suspend = example.can_suspend_triggers and not _has_deferrable_constraint(example, table)
@@ -380,11 +390,9 @@ class Expectation:
         if example.is_restricted and example.engines[TARGET] == MARIADB and "hidden-references" not in example.allow:
             return bool(difference.only_second) or changes_unique
         # A row that others refer to can be deleted temporarily only with the privilege to suspend foreign keys.
-        children = [each for each in example.tables if any(reference.parent is table for reference in each.references)]
-        is_deferrable = any(_has_deferrable_constraint(example, each) for each in (table, *children))
-        is_enforced = example.is_restricted or is_deferrable
+        is_enforced = example.is_restricted or is_bound_by_deferrable_constraint(example, table)
         may_be_stuck = is_enforced or all(each.is_required[TARGET] for each in table.unique)
-        return bool(children) and may_be_stuck and self._has_conflict(table)
+        return bool(_list_children(example, table)) and may_be_stuck and self._has_conflict(table)
 
     def _has_conflict(self, table: Table) -> bool:
         """Return True if a source row needs unique values that another row of the target holds."""
