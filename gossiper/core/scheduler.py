@@ -459,7 +459,8 @@ class Scheduler:
         if run is None:
             return []
         if outcome is Outcome.SUCCEEDED:
-            # A long run must not leave its job overdue. A wall clock that has jumped ahead would hide the next outage.
+            # Record the end, or a long run would leave its job overdue. It is derived from the duration, because a wall
+            # clock that has briefly jumped ahead would hide the next outage. A lasting jump makes the job overdue once.
             duration_ms = round(1000 * (self._state.now.monotonic - run.started_at))
             run.record = run.record._replace(owed_ms=run.record.started_ms + duration_ms)
         if run.stage is _Stage.EXECUTING:

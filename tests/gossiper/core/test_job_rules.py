@@ -263,6 +263,18 @@ def test_running_attempt_is_overdue_unless_it_is_punctual(fields: dict[str, int]
     assert (report.outcome, report.overdue_seconds > 0) == ("running", is_overdue)
 
 
+def test_job_that_is_stuck_for_over_three_days_is_still_reported() -> None:
+    worker, monitor = Worker().start(timeout_seconds=1), Worker(2)
+    worker.run(3)
+    assert not worker.token
+    assert worker.claim is not None
+    due_ms = NOW_MS - 4 * 86_400_000
+    monitor.learn_claim(A, worker.claim)
+    monitor.learn_record(build_record(Outcome.TIMED_OUT, period_ms=due_ms - PERIOD_MS, next_ms=due_ms, owed_ms=due_ms))
+    (report,) = build_job_reports(monitor.engine, monitor.engine.state.now)
+    assert report.overdue_seconds > 3 * 86_400
+
+
 def test_clock_that_jumps_ahead_during_a_run_does_not_hide_the_next_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Worker().start()
     node.handle(JobsStopping())
