@@ -107,6 +107,18 @@ def test_dry_run_plans_only_the_arrays_that_the_server_keeps(new_database: NewDa
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("type_", "is_planned"), [("integer", False), ("{schema}.bool", True)])
+def test_dry_run_plans_nan_only_for_an_array_that_holds_it(
+    new_database: NewDatabase, type_: str, is_planned: bool
+) -> None:
+    a, b = create_table(new_database, P, "jsonb", """'["NaN"]'"""), create_table(new_database, P, "text[]")
+    [(schema,)] = run_sql(b, "select current_schema()")
+    run_sql(b, f"create type {schema}.bool as enum ('NaN')")
+    run_sql(b, f"alter table t alter v type {type_.format(schema=schema)}[] using null")
+    assert apply_repair(a, b, apply=False).inserted == apply_repair(a, b).inserted == int(is_planned)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("type_", "value", "target_type", "existing", "expected"),
     [

@@ -353,7 +353,8 @@ class _PostgresqlTarget(Target):
             )
             return choose_uuid_format(self.fetch_samples(column), "hex" if modifier == 32 else "text")
         if column.kind is Kind.LIST and field.kind is Kind.JSON:
-            return partial(_encode_array, column.type)
+            is_builtin = get_details(column).type_schema is None  # The reader casts other arrays to text[].
+            return partial(_encode_array, column.type if is_builtin else "_text")
         return _encode_text
 
     def render_literal(self, parameter: Any) -> str:
@@ -484,7 +485,9 @@ def _keeps_json_type(array_type: str, item: object) -> bool:
     """Return True if an array would return ``item`` as the same type of JSON value."""
     if array_type == "_bool":
         return isinstance(item, bool)
-    if array_type in ("_int2", "_int4", "_int8", "_numeric"):
+    if array_type in ("_int2", "_int4", "_int8"):
+        return isinstance(item, Decimal)
+    if array_type == "_numeric":
         return isinstance(item, Decimal) or item in ("NaN", "Infinity", "-Infinity")  # JSON has these only as strings.
     return isinstance(item, str)
 
