@@ -87,6 +87,7 @@ async def join_with_wrong_factor(world: StoreWorld, _machine: StoreMachine, rng:
 
 async def _start_with_wrong_factor(world: StoreWorld, machine: StoreMachine, rng: Random) -> None:
     async with world.factor_lock:
+        world.misconfigured = machine
         machine.replication_factor = rng.choice(sorted({*_FACTORS, 30} - world.oracle.factors))
         machine.settings["seeds"] = world.list_seeds(machine)
         healthy_since = world.healthy_since
@@ -100,6 +101,7 @@ async def _start_with_wrong_factor(world: StoreWorld, machine: StoreMachine, rng
             raise Violation("wrong_factor_accepted", f"{machine.endpoint} was not rejected: {error}")
         machine.replication_factor = None
         await machine.stop()
+        world.misconfigured = None
 
 
 async def clock(world: StoreWorld, machine: StoreMachine, rng: Random, _seconds: float) -> None:

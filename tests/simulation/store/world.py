@@ -54,6 +54,8 @@ class StoreWorld(World):
         """The addresses that nodes have vacated."""
         self.loss_lock, self.factor_lock = asyncio.Lock(), asyncio.Lock()
         """Held by the one fault that may cost a disk, and by the one that depends on the replication factor."""
+        self.misconfigured: StoreMachine | None = None
+        """The machine that a fault runs with a wrong factor. If its node stops, that fault decides what follows."""
         self.healthy_since: float | None = None
         """The time since which all nodes have been up and connected, or None if they are not."""
         self._fault_count, self._faults_ended_at = 0, 0.0
@@ -154,7 +156,7 @@ class StoreWorld(World):
         if node is None:
             return
         failure = await node.wait_stopped()
-        if machine.running is node:
+        if machine.running is node and machine is not self.misconfigured:
             self.log(f"{machine.endpoint} stopped by itself: {failure or 'it has left'}")
             self.counts["stopped by itself" if failure else "left"] += 1
             await self.retire(machine)
