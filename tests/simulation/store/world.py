@@ -55,7 +55,7 @@ class StoreWorld(World):
         self.loss_lock, self.factor_lock = asyncio.Lock(), asyncio.Lock()
         """Held by the one fault that may cost a disk, and by the one that depends on the replication factor."""
         self.misconfigured: StoreMachine | None = None
-        """The machine that a fault runs with a wrong factor. If its node stops, that fault decides what follows."""
+        """The machine that a fault runs with a wrong factor. The watcher of a concurrent revival must spare it."""
         self.healthy_since: float | None = None
         """The time since which all nodes have been up and connected, or None if they are not."""
         self._fault_count, self._faults_ended_at = 0, 0.0
