@@ -156,7 +156,11 @@ class StoreWorld(World):
         if node is None:
             return
         failure = await node.wait_stopped()
-        if machine.running is node and machine is not self.misconfigured:
+        if machine.running is not node:
+            return
+        if machine is self.misconfigured:
+            self.counts["stopped while misconfigured"] += 1
+        else:
             self.log(f"{machine.endpoint} stopped by itself: {failure or 'it has left'}")
             self.counts["stopped by itself" if failure else "left"] += 1
             await self.retire(machine)
