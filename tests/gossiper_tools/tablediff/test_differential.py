@@ -34,6 +34,8 @@ from gossiper_tools.tablediff import TableRepair, compare, repair_schema, undo
 
 FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
+#: With this seed, a deferrable constraint blocks the undo.
+RARE_SEEDS: Final = () if "TABLE_SEED" in os.environ else (8840199,)
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
 #: What PostgreSQL says about a value that its type rejects. It names the type instead of the column.
@@ -216,11 +218,21 @@ class Trial:
             # The repair may have added a reference to a row, which then changes only with suspended foreign keys.
             is_complete = self._undo(self.target.administrator_url, undo_file, allow)
         if not is_complete and any(oracle.is_bound_by_deferrable_constraint(example, each) for each in example.tables):
-            # Such a constraint prevents the suspension of foreign keys. It must be the only obstacle.
+            self._assert_undo_is_blocked_by_deferrable_constraint()
             self.target.make_unique_constraints_immediate()
             is_complete = self._undo(self.target.administrator_url, undo_file, allow)
         assert is_complete, "the undo is incomplete"
         assert self._undo(self.target.url, undo_file, allow), "the second undo is incomplete"
+
+    def _assert_undo_is_blocked_by_deferrable_constraint(self) -> None:
+        """Accept only the documented limit: rows must swap unique values where foreign keys cannot be suspended."""
+        before, current = self.expected.before, take_snapshot(self.target)
+        for table in self.example.tables:
+            if diff_rows(before[table], current[table]).keys:
+                related = oracle.list_related_tables(self.example, table)
+                message = f"the undo of {table.name} is incomplete"
+                assert any(oracle.is_bound_by_deferrable_constraint(self.example, each) for each in related), message
+                assert any(oracle.has_unique_conflict(each, before, current) for each in related), message
 
     def _undo(self, url: str, undo_file: Path, allow: list[str]) -> bool:
         """Run an undo, check that its report is true, and return whether it has completed."""
@@ -286,7 +298,7 @@ class Trial:
             assert any(word in reason for word in words), f"the reason contains none of {words}: {reason}"
 
 
-@pytest.mark.parametrize("seed", SEEDS, ids=lambda seed: "-".join((*choose_engines(seed), str(seed))))
+@pytest.mark.parametrize("seed", [*SEEDS, *RARE_SEEDS], ids=lambda seed: "-".join((*choose_engines(seed), str(seed))))
 def test_compare_and_repair_agree_with_the_oracle(
     servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

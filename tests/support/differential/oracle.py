@@ -230,6 +230,15 @@ def is_bound_by_deferrable_constraint(example: Example, table: Table) -> bool:
     return bool(children) and any(_has_deferrable_constraint(example, each) for each in (table, *children))
 
 
+def has_unique_conflict(table: Table, wanted: Snapshot, current: Snapshot) -> bool:
+    """Return True if a `wanted` row needs unique values that another row of `current` holds."""
+    if not table.unique:
+        return False
+    names = [column.name for column in table.unique]
+    holders = {tuple(row.values[name] for name in names): key for key, row in current[table].items()}
+    return any(holders.get(tuple(row.values[name] for name in names), key) != key for key, row in wanted[table].items())
+
+
 def is_rejected(example: Example, table: Table) -> bool:
     """Return True if a repair must not write to `table`, because its triggers would fire."""
     can_suspend = example.can_suspend_triggers and not _has_deferrable_constraint(example, table)
@@ -392,15 +401,8 @@ class Expectation:
         # A row that others refer to can be deleted temporarily only with the privilege to suspend foreign keys.
         is_enforced = example.is_restricted or is_bound_by_deferrable_constraint(example, table)
         may_be_stuck = is_enforced or all(each.is_required[TARGET] for each in table.unique)
-        return bool(_list_children(example, table)) and may_be_stuck and self._has_conflict(table)
-
-    def _has_conflict(self, table: Table) -> bool:
-        """Return True if a source row needs unique values that another row of the target holds."""
-        if not table.unique:
-            return False
-        names = [column.name for column in table.unique]
-        holders = {tuple(row.values[name] for name in names): key for key, row in self.before[table].items()}
-        return any(
-            holders.get(tuple(row.values[name] for name in names), key) != key
-            for key, row in self.source[table].items()
+        return (
+            bool(_list_children(example, table))
+            and may_be_stuck
+            and has_unique_conflict(table, self.source, self.before)
         )
