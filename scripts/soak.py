@@ -7,7 +7,8 @@ N / 4 shared maps, N / 4 sharded stores and N / 20 overloaded clusters. It also 
 stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
-``--first``. The exit status is 1 if anything was found.
+``--first``. The exit status is 1 if anything was found, or if a test could not run. The tests need PostgreSQL and
+MariaDB, which ``make test-slow`` installs.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def main() -> int:
         if any(name in path.read_text() for name in ("from hypothesis", "_for_soak("))
     ]
     simulation = [sys.executable, "-m", "tests.simulation", "--seed", str(options.first), "--jobs", str(os.cpu_count())]
-    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark"]
+    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "auto", "-p", "no:benchmark", "--maxfail=20"]
     schedule_count = str(max(1, options.seeds // SEEDS_PER_SCHEDULE))
     call_count = str(options.seeds * CALLS_PER_SEED)
     commands = [
@@ -58,6 +59,7 @@ def main() -> int:
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": call_count, "FUZZ_SEED": str(options.first)}
     environment |= {"TABLE_EXAMPLES": str(options.seeds), "TABLE_SEED": str(options.first)}
+    environment["TEST_NO_SKIPS"] = "1"  # Otherwise a machine without MariaDB passes without trying a single table.
     try:
         return max(subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode for command in commands)
     except KeyboardInterrupt:

@@ -8,10 +8,11 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from scripts import programs
+from scripts import programs, soak
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +42,15 @@ def test_skipped_tests_and_modules_fail_in_ci(tmp_path: Path) -> None:
     assert result.returncode == 1
     assert "1 failed, 1 xfailed, 2 errors" in result.stdout
     assert "no browser" in result.stdout
+
+
+def test_soak_forbids_skipped_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Mock(return_value=Mock(returncode=0))
+    monkeypatch.delenv("TEST_NO_SKIPS", raising=False)
+    monkeypatch.setattr(sys, "argv", ["soak"])
+    monkeypatch.setattr(subprocess, "run", run)
+    assert soak.main() == 0
+    assert {call.kwargs["env"].get("TEST_NO_SKIPS") for call in run.call_args_list} == {"1"}
 
 
 #: Stand-ins that record their arguments. apt lacks a real chromium and refuses MariaDB, and micromamba fails.
