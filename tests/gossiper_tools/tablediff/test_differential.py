@@ -226,13 +226,13 @@ class Trial:
 
     def _assert_undo_is_blocked_by_deferrable_constraint(self) -> None:
         """Accept only the documented limit: rows must swap unique values where foreign keys cannot be suspended."""
-        before, current = self.expected.before, take_snapshot(self.target)
-        for table in self.example.tables:
-            if diff_rows(before[table], current[table]).keys:
-                related = oracle.list_related_tables(self.example, table)
-                message = f"the undo of {table.name} is incomplete"
-                assert any(oracle.is_bound_by_deferrable_constraint(self.example, each) for each in related), message
-                assert any(oracle.has_unique_conflict(each, before, current) for each in related), message
+        example, before, current = self.example, self.expected.before, take_snapshot(self.target)
+        unrestored = [table for table in example.tables if diff_rows(before[table], current[table]).keys]
+        assert unrestored, "the undo restored every row, but reported that it is incomplete"
+        bound = [table for table in example.tables if oracle.is_bound_by_deferrable_constraint(example, table)]
+        blocked = {table for table in bound if oracle.has_unique_conflict(table, before, current)}
+        for table in unrestored:
+            assert blocked & oracle.list_related_tables(example, table), f"the undo of {table.name} is incomplete"
 
     def _undo(self, url: str, undo_file: Path, allow: list[str]) -> bool:
         """Run an undo, check that its report is true, and return whether it has completed."""

@@ -231,12 +231,15 @@ def is_bound_by_deferrable_constraint(example: Example, table: Table) -> bool:
 
 
 def has_unique_conflict(table: Table, wanted: Snapshot, current: Snapshot) -> bool:
-    """Return True if a `wanted` row needs unique values that another row of `current` holds."""
+    """Return True if a `wanted` row needs unique values that another row of `current` holds. NULL never conflicts."""
     if not table.unique:
         return False
-    names = [column.name for column in table.unique]
-    holders = {tuple(row.values[name] for name in names): key for key, row in current[table].items()}
-    return any(holders.get(tuple(row.values[name] for name in names), key) != key for key, row in wanted[table].items())
+    holders = {row.get_values(table.unique): key for key, row in current[table].items()}
+    for key, row in wanted[table].items():
+        values = row.get_values(table.unique)
+        if None not in values and holders.get(values, key) != key:
+            return True
+    return False
 
 
 def is_rejected(example: Example, table: Table) -> bool:
