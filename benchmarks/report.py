@@ -70,6 +70,8 @@ def build_summary(results: Json) -> str:
         return values | {"gossiper": values[own_title]}
 
     steady, idle = select_steady_exchanges(results["exchange"]), compute_idle_traffic(results["exchange"]["cases"])
+    # One of chitchat's protocols is smaller and the other is faster. Both rows must describe the same one.
+    steady = [case for case in steady if not case["peer"].endswith("(V0)")]
     idle_bytes = select_exchanges(idle, MONITORS, "bytes_per_second", 1000)
     exchange_bytes = select_exchanges(steady, HEARTBEATS, "bytes", 1000)
     exchange_cpu = select_exchanges(steady, HEARTBEATS, "cpu_us", 1000)
@@ -89,20 +91,25 @@ def build_summary(results: Json) -> str:
     gossipers, swim = ("Cassandra", "chitchat"), ("memberlist", "kinship")
     rows = [
         ("Idle traffic per member and second, 1,000 members †", idle_bytes, ("Cassandra",), format_bytes, min),
-        ('One exchange with `failure_detection="heartbeats"`', exchange_bytes, gossipers, format_bytes, min),
+        (
+            'One exchange with `failure_detection="heartbeats"`, 1,000 members',
+            exchange_bytes,
+            gossipers,
+            format_bytes,
+            min,
+        ),
         ("CPU time of that exchange", exchange_cpu, gossipers, "{:,.0f} μs".format, min),
         ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
-        ("CPU use of an idle member, one of 100", idle_cpu, swim, "{:.2f} %".format, min),
+        ("CPU use of an idle member, one of 100 †", idle_cpu, swim, "{:.2f} %".format, min),
         ("Finding 100 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
-        ("Finding 1,000 changed rows in PostgreSQL", table_bytes, ("reladiff",), format_bytes, min),
-        ("Writes per second in the example store †", puts, ("etcd",), "{:,.0f}".format, max),
+        ("Finding 1,000 changed rows in PostgreSQL, per database", table_bytes, ("reladiff",), format_bytes, min),
+        ("Writes per second in the example store, 32 clients †", puts, ("etcd",), "{:,.0f}".format, max),
     ]
     lines = ["| | gossiper | Others |", "| --- | ---: | --- |"]
     for title, values, rivals, format_value, choose_best in rows:
-        # A rival with several variants is represented by its best one.
-        figures = {"gossiper": values["gossiper"]} | {
-            rival: choose_best(value for name, value in values.items() if name.startswith(rival)) for rival in rivals
-        }
+        figures = {"gossiper": values["gossiper"]}
+        for rival in rivals:
+            (figures[rival],) = (value for name, value in values.items() if name.startswith(rival))
         best = choose_best(figures.values())
         cells = {name: f"**{format_value(x)}**" if x == best else format_value(x) for name, x in figures.items()}
         lines.append(f"| {title} | {cells['gossiper']} | {', '.join(f'{name} {cells[name]}' for name in rivals)} |")
