@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from repair_cluster import FULL, make_rows, memory_cluster, run_repair
+from repair_cluster import FULL, make_rows, memory_cluster, run_repair, wait_until
 
 from antientropy import (
     FixedMembership,
@@ -111,7 +111,7 @@ async def test_unwritable_history_does_not_block_repair(tmp_path: Path, caplog: 
         assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
         assert len(await cluster[0].service.history()) == 1
         assert cluster.is_converged()
-    assert "saved" in caplog.text
+    await wait_until(lambda: "saved" in caplog.text)
 
 
 # --- histories of peers ---

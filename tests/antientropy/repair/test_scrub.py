@@ -95,7 +95,7 @@ async def test_scrub_continues_after_store_errors(caplog: pytest.LogCaptureFixtu
         await wait_until(
             lambda: cluster[0].service.metrics.value("antientropy_scrub_rows_read_total", keyspace="kv") > 900, 20
         )
-    assert "disk unavailable" in caplog.text
+    await wait_until(lambda: "disk unavailable" in caplog.text)
 
 
 # --- background scrubbing ---

@@ -439,7 +439,7 @@ async def test_writes_are_accepted_again_after_fast_clock_is_corrected(
         assert (await run_repair(cluster[0]))[-1].state is RepairState.COMPLETED
         cluster.clock.offset_seconds = 0.0
         await cluster.restart(0)
-        assert "rejects" in caplog.text
+        await wait_until(lambda: "rejects" in caplog.text)
 
 
 @pytest.mark.timeout(180)
