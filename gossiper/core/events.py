@@ -277,7 +277,8 @@ class EndpointForgotten:
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
         old: The last view of the endpoint.
-        reason: Either "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long.
+        reason: Either "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long, or is
+            down while another endpoint is alive with its host id.
     """
 
     endpoint: str

@@ -2,6 +2,9 @@
 
 A host id belongs to one endpoint. If two claimants have replied to probes, the higher (generation, endpoint) pair wins
 on every node. An endpoint that has never replied cannot take a host id from another.
+
+A member that is down loses to one that is not, even with the higher pair. Nodes may disagree about who is down, so it
+is then only forgotten for a while. Otherwise two nodes could each drop for good the member that the other keeps.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ class HostIds:
         saved_peers: The members that are known only from an earlier run.
         departures: The host ids that have departed. This class adds those that members announce.
         drop: A function that removes a member, and quarantines its generation until the given monotonic time.
+        forget: A function that removes a silent member, which this node may learn again later.
 
     Attributes:
         winner: The live endpoint that has won the local node's host id, or None.
@@ -36,9 +40,11 @@ class HostIds:
         saved_peers: SavedPeers,
         departures: Departures,
         drop: Callable[[Member, float], None],
+        forget: Callable[[Member], None],
     ) -> None:
         self.winner: str | None = None
-        self._table, self._saved_peers, self._departures, self._drop = table, saved_peers, departures, drop
+        self._table, self._saved_peers, self._departures = table, saved_peers, departures
+        self._drop, self._forget = drop, forget
         self._owners: dict[str, Member] = {}
         self._replacements: dict[Member, None] = {}
         """The members that publish REPLACES."""
@@ -126,7 +132,11 @@ class HostIds:
             self.winner = winner.endpoint
         else:
             self._owners[host_id] = winner
-            self._replace(loser, winner)
+            if (loser.generation, loser.endpoint) < (winner.generation, winner.endpoint):
+                self._replace(loser, winner)
+            else:
+                # The winner may be the former address of a node that has moved, whose crash is yet to be noticed here.
+                self._forget(loser)
 
     def _apply_replaces(self, replacement: Member) -> None:
         """Drop each dead member that is listed in the REPLACES value of ``replacement``."""

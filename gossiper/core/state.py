@@ -98,7 +98,7 @@ class ClusterState:
         self.saved_peers = SavedPeers()
         self.departures = Departures(departures)
         self.departures.drop_expired(now.wall_ms)
-        self.hosts = HostIds(self.table, self.saved_peers, self.departures, self._drop)
+        self.hosts = HostIds(self.table, self.saved_peers, self.departures, self._drop, self._forget_silent)
         self.peers = PeerLiveness(self.table, self.overlay, self.hosts.resolve)
         self.seeds: frozenset[str] = frozenset()
         self.on_heartbeat: Callable[[Member], None] = lambda _member: None

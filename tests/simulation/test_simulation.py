@@ -29,7 +29,8 @@ from tests.simulation.run import run_seed
 from tests.simulation.store.faults import STORE_FAULTS
 
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
-GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104)
+#: In the last one, a member learns that a node has moved and left before it notices the crash at the old address.
+GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203)
 #: With the last seed, a member loses its store while it restarts with a wrong replication factor.
 STORE_SEEDS = (*range(8), 8850153)
 #: The first of these seeds recycles members, and the others inject faults.

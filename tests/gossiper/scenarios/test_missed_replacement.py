@@ -51,3 +51,23 @@ async def test_member_that_replies_stays_alive_although_a_peer_has_dropped_it(cl
     cluster.split([seed, new], [old])
     await cluster.assert_view_stays(old, "alive", by=[witness], seconds=90)
     await cluster.heal()
+
+
+@pytest.mark.parametrize("status", ["LEFT", "shutdown"])
+@cluster_of(3)
+async def test_member_that_missed_a_move_keeps_the_new_address_although_it_has_ended(
+    cluster: Members, status: str
+) -> None:
+    """The absent member first prefers the old address, because it has not noticed the crash there."""
+    _, absent, old = cluster.nodes
+    await absent.disable_gossip()
+    await cluster.kill(old)
+    new = await cluster.restart(old, listen="10.0.0.9:7000")
+    await cluster.wait_for_view(old, "missing", by=cluster.nodes)
+    if status == "LEFT":
+        await new.leave()
+    await cluster.stop(new)
+    await absent.enable_gossip()
+    await asyncio.sleep(120)
+    await cluster.assert_view_stays(new, "down", status)
+    await cluster.assert_view_stays(old, "missing")
