@@ -224,7 +224,7 @@ class MessageHandlers:
             if member is None or member is self._state.table.local:
                 continue
             if member.is_alive:
-                self._detection.verify_drop(member)
+                self._detection.verify_without_votes(member)
             else:
                 self._state.forget_dropped(member)
 

@@ -7,7 +7,7 @@ The checks rely on the messages that each engine has sent and received, and on w
 * A verdict never decreases, and the first node that holds it has just reached or convicted the member.
 * A vote needs the voter's own unanswered probe, real silence and a real fault, and never follows a local pause.
 * A conviction cites enough votes, all of which were cast. A node's own vote is enough to confirm an earlier conviction,
-  or a peer's report that it has dropped the member.
+  or if a peer has reported that it has dropped the member or does not have it.
 
 A node that uses ``failure_detection="heartbeats"`` relies only on its own probes and on the heartbeats that it knows.
 """
@@ -31,7 +31,15 @@ from gossiper.core.effects import (
 from gossiper.core.engine import GossipEngine
 from gossiper.core.events import EndpointDead, EndpointSuspected, Event
 from gossiper.core.member import Member
-from gossiper.core.messages import EchoReply, EchoRequest, GossipDigestAck, IndirectEchoAck, Liveness, Suspicion
+from gossiper.core.messages import (
+    EchoReply,
+    EchoRequest,
+    GossipDigestAck,
+    GossipDigestSyn,
+    IndirectEchoAck,
+    Liveness,
+    Suspicion,
+)
 from gossiper.errors import CONNECTION_REFUSED
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.owners import Generation, Owners
@@ -62,8 +70,8 @@ class Contact:
     is_refused: bool = False
     has_vote: bool = False
     """Whether the node has sent a probe, had one refused, and voted, since ``replied_at``."""
-    is_dropped: bool = False
-    """Whether a peer has reported since then that it has dropped this generation."""
+    is_rejected: bool = False
+    """Whether a peer has since then reported this generation as dropped, or omitted it from its digests."""
 
 
 @dataclass(slots=True)
@@ -105,7 +113,12 @@ class LivenessChecker:
                 self._reached = ack.endpoint, ack.generation
             case ReplyReceived(_, _, GossipDigestAck() as ack_with_drops):
                 for digest in ack_with_drops.dropped:
-                    self._get_contact(digest.endpoint, digest.generation).is_dropped = True
+                    self._get_contact(digest.endpoint, digest.generation).is_rejected = True
+            case RequestReceived(GossipDigestSyn() as syn) if syn.sender.generation:
+                listed = {(digest.endpoint, digest.generation) for digest in syn.digests}
+                for member in self._table.list_gossiped(syn.buckets):
+                    if (member.endpoint, member.generation) not in listed:
+                        self._get_contact(member.endpoint, member.generation).is_rejected = True
             case SendFailed(peer, EchoRequest() as probe, reason) if reason == CONNECTION_REFUSED:
                 self._get_contact(peer, probe.generation).is_refused = True
         for effect in effects:
@@ -192,7 +205,7 @@ class LivenessChecker:
             if observer not in self._get_truth(*key).voters or is_withdrawn:
                 raise Violation("vote_never_cast", f"{location} was convicted with a vote that {observer} never cast")
         voter_count = sum(member.liveness is Liveness.ALIVE for member in self._table)
-        is_confirmation = has_vote and (is_repetition or self._get_contact(*key).is_dropped)
+        is_confirmation = has_vote and (is_repetition or self._get_contact(*key).is_rejected)
         if len(set(observers)) < min(VOTES_MIN, voter_count) and not is_confirmation:
             invariant = "conviction_without_probe" if is_repetition else "conviction_without_agreement"
             raise Violation(invariant, f"{location} was convicted with the votes of only {observers}")

@@ -77,8 +77,8 @@ class FailureDetection(ABC):
         """Adapt to changes of the view. ``verdicts`` are the members whose verdicts were set."""
         return []
 
-    def verify_drop(self, member: Member) -> None:  # noqa: B027 - a default
-        """Check a live member that a peer has dropped, unless this node judges every member by itself anyway."""
+    def verify_without_votes(self, member: Member) -> None:  # noqa: B027 - a default
+        """Check a live member that a peer does not accept, unless this node judges every member by itself anyway."""
 
     def stop(self) -> list[Effect]:
         """Return the effects that end all observation, because gossip stops."""

@@ -4,8 +4,9 @@ These invariants hold:
 
 1. Only a reply to a probe ends an investigation. A call from the member does not, so an unreachable one is convicted.
 2. A node votes only after it has itself probed without a reply, also over a new connection, while it was not paused.
-3. A node convicts only with its own vote and those of enough others. Its own confirms an earlier conviction or drop.
-   If the node that has asked it cannot collect enough votes, it collects them itself.
+3. A node convicts only with its own vote and those of enough others. Its own is enough to confirm an earlier
+   conviction, or against a member that a peer does not accept. If the node that has asked it cannot collect enough
+   votes, it collects them itself.
 4. A node that cannot reach a member asks every relay that has recently succeeded, even if it only probes for others.
    If several members are silent, it searches for such a relay. One member that reaches both sides of a partition thus
    becomes known on both, and keeps all members up.
@@ -187,7 +188,7 @@ class Investigator:
             watcher = self._state.overlay.find_monitors(member)[0]
             if watcher in voters or not investigation.relays.get(watcher):
                 return voters[:OBSERVERS_MAX]
-        return (self._state.endpoint,) if member.is_convicted or investigation.is_dropped else ()
+        return (self._state.endpoint,) if member.is_convicted or investigation.lacks_voters else ()
 
     def _ask(self, member: Member, investigation: Investigation) -> None:
         """Queue requests to probe a member: for new helpers immediately, and for all of them once per interval."""

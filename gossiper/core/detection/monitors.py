@@ -339,10 +339,10 @@ class Monitors(FailureDetection):
                 )
                 self._wake_investigator()
 
-    def verify_drop(self, member: Member) -> None:
-        """Investigate a member without waiting for votes, which the peers that have dropped it would never send."""
+    def verify_without_votes(self, member: Member) -> None:
+        """Investigate a member without waiting for votes, which the peers that do not accept it would never send."""
         self._investigator.coordinate(member, self._state.now.monotonic)
-        self._investigations[member].is_dropped = True
+        self._investigations[member].lacks_voters = True
 
     # -- reports -----------------------------------------------------------------------------------------------------
 

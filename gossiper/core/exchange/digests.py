@@ -54,6 +54,8 @@ from gossiper.limits import BUCKETS_MAX
 
 #: The size of a digest in bucket checksums. Finding one difference is cheapest with sqrt(this * members) buckets.
 DIGEST_SIZE_IN_CHECKSUMS: Final = 4
+#: The number of intervals in which a live peer learns of a live member, unless it rejects that member.
+LEARNING_INTERVALS: Final = 30
 
 _COUNT_EQUAL: Final = Count("gossiper_exchanges_total", "equal", label_name="kind")
 _COUNT_DIFFERENT: Final = Count("gossiper_exchanges_total", "different", label_name="kind")
@@ -67,6 +69,8 @@ class _Differences:
     """The states to request. Each has the version that is known here, or 0 for the full state."""
     to_send: list[tuple[Member, int]] = field(default_factory=list)
     """The states to send, each with the version that the peer has."""
+    unlisted: list[Member] = field(default_factory=list)
+    """The members whose current generation the peer does not have."""
     dropped: list[GossipDigest] = field(default_factory=list)
     conflicts: list[Member] = field(default_factory=list)
     newer_heartbeats: list[tuple[Member, int]] = field(default_factory=list)
@@ -126,6 +130,8 @@ class DigestExchange:
         for digest in syn.digests:
             if digest.endpoint == state.endpoint:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
+        if peer is not None:
+            self._verify_rejected(peer, differences.unlisted)
         states = self._select_states(differences.to_send)
         deferred_count = len(differences.to_send) - len(states)
         if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
@@ -163,6 +169,21 @@ class DigestExchange:
             *_count_deferred_states(deferred_count),
         ]
 
+    def _verify_rejected(self, peer: Member, unlisted: list[Member]) -> None:
+        """Check a live member that ``peer`` still lacks, for example because of its clock or ``allowed_networks``.
+
+        Peers neither watch such a member nor vote on it, so it would otherwise stay alive here after its death.
+        """
+        since = self._table.now.monotonic - LEARNING_INTERVALS * self._table.local.interval_seconds
+
+        def is_established(member: Member) -> bool:
+            return member is not self._table.local and member.is_alive and member.alive_since < since
+
+        members = list(filter(is_established, unlisted))
+        if members and is_established(peer):
+            # A peer with a wrong clock may reject all members, and one SYN must not cause many calls.
+            self._detection.verify_without_votes(self._rng.choice(members))
+
     def _report_conflict(self, conflicts: list[Member]) -> list[Effect]:
         """Make the owner of one of ``conflicts`` start a new generation, which replaces all copies of its state."""
         if not conflicts:
@@ -197,6 +218,7 @@ class DigestExchange:
                 continue
             if member is not None:
                 unlisted_members.pop(member, None)
+        differences.unlisted = list(unlisted_members)
         differences.to_send += [(member, 0) for member in unlisted_members]
         differences.has_updates |= bool(differences.requests or unlisted_members)
         return differences

@@ -31,8 +31,8 @@ class Investigation:
     refused_since: float = math.inf
     has_exited: bool = False
     """Whether connections were still refused after the grace period."""
-    is_dropped: bool = False
-    """Whether a peer has reported that it has dropped the member for good."""
+    lacks_voters: bool = False
+    """Whether a peer has dropped the member or keeps rejecting it, and therefore cannot vote."""
     is_coordinator: bool = False
     """Whether this node asks others and collects their votes, and does not only probe for others."""
     ask_at: float = -math.inf

@@ -192,6 +192,21 @@ def test_syn_and_ack_carry_the_heartbeats_without_monitors() -> None:
     assert initiator.member(C).heartbeat == responder.member(B).heartbeat == HEARTBEAT + 1
 
 
+@pytest.mark.parametrize(("seconds", "is_sender_new", "count"), [(30, False, 0), (31, False, 1), (31, True, 0)])
+def test_one_member_is_verified_if_an_established_peer_still_lacks_it(
+    seconds: int, is_sender_new: bool, count: int
+) -> None:
+    node = Node()
+    lacked = {node.add_member(B), node.add_member(C)}
+    node.advance(seconds)
+    node.add_member(D)
+    if is_sender_new:
+        node.peer = replace(node.peer, endpoint=D)
+    node.receive_digests()
+    assert len(node.state.peers.investigations) == count
+    assert node.state.peers.investigations.keys() <= lacked
+
+
 # -- the initiator -----------------------------------------------------------------------------------------------------
 
 
