@@ -56,6 +56,8 @@ VOTE_FAULT_SECONDS: Final = 15.0
 CONVICTION_FAULT_SECONDS: Final = 60.0
 #: The number of votes that a conviction needs, if the cluster has this many other members that can vote.
 VOTES_MIN: Final = 3
+#: How long two members must have been alive before one that lacks the other counts as rejecting it.
+LEARNING_SECONDS: Final = 30.0
 
 _LIVE_CODES: Final = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
@@ -98,6 +100,10 @@ class LivenessChecker:
     def _get_contact(self, endpoint: str, generation: int) -> Contact:
         return self._contacts.setdefault((endpoint, generation), Contact())
 
+    def _is_established(self, endpoint: str) -> bool:
+        member = self._table.get(endpoint)
+        return member is not None and member.was_alive and self._now - member.alive_since > LEARNING_SECONDS
+
     # -- messages ----------------------------------------------------------------------------------------------------
 
     def check_messages(self, event: EngineEvent, effects: list[Effect], now: float) -> None:
@@ -114,10 +120,10 @@ class LivenessChecker:
             case ReplyReceived(_, _, GossipDigestAck() as ack_with_drops):
                 for digest in ack_with_drops.dropped:
                     self._get_contact(digest.endpoint, digest.generation).is_rejected = True
-            case RequestReceived(GossipDigestSyn() as syn) if syn.sender.generation:
+            case RequestReceived(GossipDigestSyn() as syn) if self._is_established(syn.sender.endpoint):
                 listed = {(digest.endpoint, digest.generation) for digest in syn.digests}
                 for member in self._table.list_gossiped(syn.buckets):
-                    if (member.endpoint, member.generation) not in listed:
+                    if (member.endpoint, member.generation) not in listed and self._is_established(member.endpoint):
                         self._get_contact(member.endpoint, member.generation).is_rejected = True
             case SendFailed(peer, EchoRequest() as probe, reason) if reason == CONNECTION_REFUSED:
                 self._get_contact(peer, probe.generation).is_refused = True

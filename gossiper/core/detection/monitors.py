@@ -14,7 +14,7 @@ stream or a failed call to a neighbor opens an *investigation*. With an interval
 
 This module turns events into evidence, and ``investigator`` acts on it. A conviction by enough of a member's monitors
 takes effect immediately. One from anywhere else, such as the other side of a partition, takes effect only after this
-node's own probes have failed.
+node's own probes have failed. Those also suffice for a member that peers do not accept, and thus cannot vote on.
 
 Members often fail together with their watchers. While a member is silent, this node therefore probes all of its
 neighbors, and the overlay replaces each silent one with the next on its ring.

@@ -131,7 +131,7 @@ class DigestExchange:
             if digest.endpoint == state.endpoint:
                 state.record_peer_knowledge(peer, digest.generation, digest.states_version)
         if peer is not None:
-            self._verify_rejected(peer, differences.unlisted)
+            self._verify_unlisted(peer, differences.unlisted)
         states = self._select_states(differences.to_send)
         deferred_count = len(differences.to_send) - len(states)
         if state.quarantine.is_rejected(sender.endpoint, sender.generation, state.now.monotonic):
@@ -169,7 +169,7 @@ class DigestExchange:
             *_count_deferred_states(deferred_count),
         ]
 
-    def _verify_rejected(self, peer: Member, unlisted: list[Member]) -> None:
+    def _verify_unlisted(self, peer: Member, unlisted: list[Member]) -> None:
         """Check a live member that ``peer`` still lacks, for example because of its clock or ``allowed_networks``.
 
         Peers neither watch such a member nor vote on it, so it would otherwise stay alive here after its death.
