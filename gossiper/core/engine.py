@@ -415,7 +415,7 @@ class GossipEngine:
         self.owners.review_unjudged()
         effects += self._diagnostics.check(is_convicted=is_convicted, was_reached=self.lifecycle.was_reached)
         effects += self.local.persist_if_due()
-        self._probes.start_round()
+        effects += self._probes.start_round()
         effects += self.detection.start_round()
         # Peers may have convicted a node that was paused, and they readmit one that calls them.
         is_in_doubt = gap_seconds > self.detection.base_timeout_seconds / 2 or is_convicted

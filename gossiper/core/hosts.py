@@ -3,8 +3,9 @@
 A host id belongs to one endpoint. If two claimants have replied to probes, the higher (generation, endpoint) pair wins
 on every node. An endpoint that has never replied cannot take a host id from another.
 
-A member that is down loses to one that is not, even with the higher pair. Nodes may disagree about who is down, so it
-is then only forgotten for a while. Otherwise two nodes could each drop for good the member that the other keeps.
+A member that is down loses to one that is not, even with the higher pair, but at first it is only *displaced*: it is
+forgotten, and may be learned again. The winner may be the former address of a node that has moved, whose crash this
+node has yet to notice. The drop becomes final when the winner shows that it has outlived the start of its rival.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from gossiper.core.departures import Departure, Departures, parse_rejoined
 from gossiper.core.events import EndpointReplaced
 from gossiper.core.member import Member
 from gossiper.core.messages import Liveness
-from gossiper.core.quarantine import FOREVER, SavedPeers
+from gossiper.core.quarantine import FOREVER, Quarantine, SavedPeers
 from gossiper.core.table import EndpointTable
 
 
@@ -27,6 +28,7 @@ class HostIds:
         table: The members.
         saved_peers: The members that are known only from an earlier run.
         departures: The host ids that have departed. This class adds those that members announce.
+        quarantine: The generations that are rejected.
         drop: A function that removes a member, and quarantines its generation until the given monotonic time.
         forget: A function that removes a silent member, which this node may learn again later.
 
@@ -39,15 +41,19 @@ class HostIds:
         table: EndpointTable,
         saved_peers: SavedPeers,
         departures: Departures,
+        quarantine: Quarantine,
+        *,
         drop: Callable[[Member, float], None],
         forget: Callable[[Member], None],
     ) -> None:
         self.winner: str | None = None
         self._table, self._saved_peers, self._departures = table, saved_peers, departures
-        self._drop, self._forget = drop, forget
+        self._quarantine, self._drop, self._forget = quarantine, drop, forget
         self._owners: dict[str, Member] = {}
         self._replacements: dict[Member, None] = {}
         """The members that publish REPLACES."""
+        self._displaced: dict[str, Member] = {}
+        """The displaced members whose drop is not final yet, by endpoint."""
         self._addresses: dict[str, dict[Member, None]] = {}
         """The endpoints of which only the address and the host id are known, by host id."""
 
@@ -135,8 +141,23 @@ class HostIds:
             if (loser.generation, loser.endpoint) < (winner.generation, winner.endpoint):
                 self._replace(loser, winner)
             else:
-                # The winner may be the former address of a node that has moved, whose crash is yet to be noticed here.
+                self._displaced[loser.endpoint] = loser
                 self._forget(loser)
+
+    def review_displaced(self) -> list[Member]:
+        """Make the drop of each displaced member final if its rival has replied, and return the rivals to probe."""
+        unproven_owners = []
+        for member in list(self._displaced.values()):
+            owner = self._find_owner(member.host_id or "")
+            if owner is None or owner.liveness is Liveness.DOWN:
+                del self._displaced[member.endpoint]
+            elif owner is self._table.local or owner.replied_at > member.known_since:
+                # Otherwise a peer that has missed the end of a copied node could revive it, and it would then win.
+                self._quarantine.add(member.endpoint, member.generation, FOREVER)
+                del self._displaced[member.endpoint]
+            else:
+                unproven_owners.append(owner)
+        return unproven_owners
 
     def _apply_replaces(self, replacement: Member) -> None:
         """Drop each dead member that is listed in the REPLACES value of ``replacement``."""

@@ -14,6 +14,7 @@ These invariants hold before and after every method:
 7. Impossible input changes nothing and is counted. That covers a generation more than a day ahead of the clock, a
    heartbeat that cannot have been reached yet, and anything published after a generation's final status.
 8. A node that left or was removed is forgotten at the time given in its STATUS, and that generation cannot return.
+   Before that time, it gives way only to its replacement or to another member with its host id (see ``hosts``).
 
 Sources: Cassandra's ``Gossiper.applyStateLocally`` and ``handleMajorStateChange``.
 """
@@ -98,7 +99,9 @@ class ClusterState:
         self.saved_peers = SavedPeers()
         self.departures = Departures(departures)
         self.departures.drop_expired(now.wall_ms)
-        self.hosts = HostIds(self.table, self.saved_peers, self.departures, self._drop, self._forget_silent)
+        self.hosts = HostIds(
+            self.table, self.saved_peers, self.departures, self.quarantine, drop=self._drop, forget=self._forget_silent
+        )
         self.peers = PeerLiveness(self.table, self.overlay, self.hosts.resolve)
         self.seeds: frozenset[str] = frozenset()
         self.on_heartbeat: Callable[[Member], None] = lambda _member: None

@@ -71,3 +71,27 @@ async def test_member_that_missed_a_move_keeps_the_new_address_although_it_has_e
     await asyncio.sleep(120)
     await cluster.assert_view_stays(new, "down", status)
     await cluster.assert_view_stays(old, "missing")
+
+
+@cluster_of(12)
+async def test_ended_copy_of_a_running_node_is_dropped_for_good(cluster: Members) -> None:
+    """The absent member returns with the copy still alive. Most members have had no contact with the original."""
+    *near, witness, absent = cluster.nodes
+    original, endpoint = near[1], "10.0.0.99:7000"
+    cluster.split(near, [witness, absent])
+    for member in near:
+        cluster.network.cut(member.endpoint, endpoint)
+    await asyncio.sleep(60)
+    copy = await cluster.start_node(endpoint, host_id=original.info().host_id, seeds=(absent.endpoint,))
+    await cluster.wait_for_view(copy, "alive", by=[witness, absent])
+    await absent.disable_gossip()
+    await cluster.stop(copy)
+    cluster.network.heal_all()
+    await asyncio.sleep(200)
+    informed = [member for member in near if cluster.get_events(member, copy)]
+    assert len(informed) > 1
+    await absent.enable_gossip()
+    await asyncio.sleep(100)
+    await cluster.wait_for_view(original, "alive")
+    for member in informed:
+        assert cluster.get_events(member, copy) == ["joined", "forgotten: silent"]
