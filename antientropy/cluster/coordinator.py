@@ -174,7 +174,7 @@ class Coordinator:
             try:
                 live_members = await self._wait_for_replicas(phase, view.is_write_quorum)
             except RequestError as error:
-                if is_write_back:
+                if is_write_back or error.reason is Reason.STOPPING:
                     raise
                 # Under an earlier view, the rows may have reached some replicas.
                 raise RequestError(Reason.REPLICA_FAILURE, f"the replicas changed during the write: {error}") from None
@@ -325,6 +325,11 @@ class Coordinator:
         if any(views[partition].digest != phase.view.digest for partition in phase.find_partitions()):
             raise _ViewChangedError
 
+    def _check_membership(self) -> None:
+        # The replicas reject a coordinator that has left. Blaming them would keep the client from using another node.
+        if self._ring.is_removed or self._ring.rejection:
+            raise RequestError(Reason.STOPPING, "this node does not belong to the cluster; use another node")
+
     async def _wait_for_replicas(self, phase: _Phase, is_quorum: Callable[[Collection[str]], bool]) -> set[str]:
         """Return the live members of the view if they form a quorum. Otherwise wait for a handoff, if that can help.
 
@@ -333,8 +338,7 @@ class Coordinator:
         """
         ring, view, now = self._ring, phase.view, asyncio.get_running_loop().time
         while True:
-            if ring.is_removed or ring.rejection:
-                raise RequestError(Reason.STOPPING, "this node does not belong to the cluster; use another node")
+            self._check_membership()
             live_members = set(filter(ring.is_member_alive, view.writable))
             if is_quorum(live_members):
                 return live_members
@@ -387,6 +391,7 @@ class Coordinator:
                 calls[self._start_call(host_id, phase)] = host_id
             if not is_quorum([*results, *calls.values()]):
                 self._check_view(phase)
+                self._check_membership()
                 raise self._combine_failures(failures)
             timeout_seconds = min(
                 phase.deadline - now(), SPECULATIVE_RETRY_SECONDS if spares else self._timeout_seconds

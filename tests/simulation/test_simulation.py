@@ -31,8 +31,9 @@ from tests.simulation.store.faults import STORE_FAULTS
 #: A small sample of seeds. ``make soak`` runs many more. Seed 14 has ten nodes, and seed 104 mixes the modes.
 #: In the last one, a member learns that a node has moved and left before it notices the crash at the old address.
 GOSSIP_SEEDS = (pytest.param(14, marks=pytest.mark.slow), 100, 101, 104, 8901203)
-#: With the last seed, a member loses its store while it restarts with a wrong replication factor.
-STORE_SEEDS = (*range(8), 8850153)
+#: With seed 8850153, a member loses its store while it restarts with a wrong replication factor. With the last one, a
+#: coordinator finishes its decommission during a request.
+STORE_SEEDS = (*range(8), 8850153, 8910036)
 #: The first of these seeds recycles members, and the others inject faults.
 LEADER_SEEDS = (0, 18, 129, 925)
 #: One seed per family. In the others, a leader meets another one, loses its majority, stops as a candidate starts,

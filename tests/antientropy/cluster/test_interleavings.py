@@ -291,6 +291,21 @@ async def test_slow_read_of_a_partition_that_is_dropped_meanwhile_is_repeated(cl
 
 
 @in_cluster
+async def test_write_whose_coordinator_leaves_meanwhile_refers_to_another_node(cluster: ShardedCluster) -> None:
+    cluster.request_timeout_seconds = 600
+    key, is_first = await start_pair(cluster), iter([True])
+    with Gate(cluster.stores[2], "write", lambda *_: next(is_first, False)) as gate:
+        write = asyncio.create_task(cluster[2].put(key, b"late"))
+        await gate.wait_for_call()
+        await cluster[2].decommission()
+        await cluster.wait_until(lambda: cluster.host_id(2) in cluster[1].roster.removed)
+        await cluster[2]._exchange.exchange_with([cluster.host_id(1)])
+        assert cluster.host_id(2) in cluster[2].roster.removed
+    with fails_with("stopping"):
+        await write
+
+
+@in_cluster
 async def test_write_that_commits_after_a_newcomer_has_filled_is_sent_to_it_too(cluster: ShardedCluster) -> None:
     cluster.request_timeout_seconds = 600
     key, is_first = await start_pair(cluster), iter([True])
