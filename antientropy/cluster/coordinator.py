@@ -176,7 +176,7 @@ class Coordinator:
             except RequestError as error:
                 if is_write_back or error.reason is Reason.STOPPING:
                     raise
-                # Under an earlier view, the rows may have reached some replicas.
+                # The other reasons promise that nothing was sent, but an earlier view may have received the rows.
                 raise RequestError(Reason.REPLICA_FAILURE, f"the replicas changed during the write: {error}") from None
             for host_id in view.writable - live_members:
                 self._exchange.record_missed_write(host_id)

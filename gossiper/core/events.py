@@ -222,7 +222,7 @@ class StateChanged:
 
 @dataclass(frozen=True, slots=True)
 class EndpointLeft:
-    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows after three days.
+    """An endpoint left the cluster permanently. ``EndpointForgotten`` follows within three days.
 
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
@@ -277,8 +277,8 @@ class EndpointForgotten:
     Attributes:
         endpoint: The ``host:port`` address of the endpoint.
         old: The last view of the endpoint.
-        reason: Either "expired" if it had left or was removed, or "silent" if it sent no heartbeat for too long, or is
-            down while another endpoint is alive with its host id.
+        reason: Either "expired" if its departure is three days old, or "silent" if it sent no heartbeat for too long,
+            or is down while another endpoint is alive with its host id.
     """
 
     endpoint: str

@@ -5,7 +5,7 @@ on every node. An endpoint that has never replied cannot take a host id from ano
 
 A member that is down loses to one that is not, even with the higher pair, but at first it is only *displaced*: it is
 forgotten, and may be learned again. The winner may be the former address of a node that has moved, whose crash this
-node has yet to notice. The drop becomes final when the winner shows that it has outlived the start of its rival.
+node has yet to notice. The drop becomes final once the winner is seen running, unless that goes down first.
 """
 
 from __future__ import annotations
@@ -140,18 +140,18 @@ class HostIds:
             self._owners[host_id] = winner
             if (loser.generation, loser.endpoint) < (winner.generation, winner.endpoint):
                 self._replace(loser, winner)
-            else:
+            else:  # It has lost only because it is down.
                 self._displaced[loser.endpoint] = loser
                 self._forget(loser)
 
     def review_displaced(self) -> list[Member]:
-        """Make the drop of each displaced member final if its rival has replied, and return the rivals to probe."""
+        """Confirm or abandon the drop of each displaced member, and return the owners that must be probed first."""
         unproven_owners = []
         for member in list(self._displaced.values()):
             owner = self._find_owner(member.host_id or "")
             if owner is None or owner.liveness is Liveness.DOWN:
                 del self._displaced[member.endpoint]
-            elif owner is self._table.local or owner.replied_at > member.known_since:
+            elif owner is self._table.local or owner.running_at > member.known_since:
                 # Otherwise a peer that has missed the end of a copied node could revive it, and it would then win.
                 self._quarantine.add(member.endpoint, member.generation, FOREVER)
                 del self._displaced[member.endpoint]

@@ -4,7 +4,7 @@ An endpoint that appears to be running, but is not alive, is probed once per rou
 RECOVERING. One that is DOWN is probed again only after its next heartbeat or call, so that one late heartbeat from a
 dead endpoint does not make this node probe it forever.
 
-A member that has displaced another one with its host id is probed too, until it replies or is down (see ``hosts``).
+A member that has displaced another one with its host id is probed too, until it is seen running or is down.
 """
 
 from __future__ import annotations

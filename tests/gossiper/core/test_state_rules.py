@@ -518,6 +518,21 @@ def test_convicting_an_unverified_claim_removes_it(node: StateDriver) -> None:
     assert (node.view(A).alive, B in node.table) == (True, False)
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_displaced_member_is_dropped_for_good_only_if_the_owner_runs(node: StateDriver, is_running: bool) -> None:
+    owner = node.add_member(A, HOST_ID="id")
+    node.apply(B, {"HOST_ID": "id"}, generation=GENERATION + 2)
+    node.mark_down(B)
+    assert node.state.hosts.review_displaced() == [owner]
+    node.advance(1)
+    if is_running:
+        node.state.peers.record_call(owner)
+    else:
+        node.mark_down(A)
+    assert node.state.hosts.review_displaced() == []
+    assert node.state.quarantine.is_permanent(B, GENERATION + 2) == is_running
+
+
 @pytest.mark.parametrize("step", [-2, 2])
 def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateDriver, step: int) -> None:
     node.state.publish({"HOST_ID": "id"}, 10, {})
