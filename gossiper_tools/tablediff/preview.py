@@ -181,7 +181,9 @@ class _Forecast:
                 ]
                 # A script can defer the check, so that even a deletion and an insertion act like one update.
                 is_protected = foreign_key.is_protected(target.selection, Action.UPDATE)
-                if changes and not (is_protected and target.is_enforcing(batch.action, is_joint=True)):
+                is_left_to_database = is_protected and target.is_enforcing(batch.action, is_joint=True)
+                # The script must change the children first if it can, or the database rejects the parent's deletion.
+                if changes and (foreign_key.child in self._target_by_name or not is_left_to_database):
                     self._add_removals(replace(batch, changes=changes), foreign_key)
         for foreign_key in target.outgoing:
             indices = target.selection.find_indices(foreign_key.columns)

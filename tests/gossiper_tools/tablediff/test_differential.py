@@ -34,8 +34,9 @@ from gossiper_tools.tablediff import TableRepair, compare, repair_schema, undo
 
 FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
-#: With this seed, a deferrable constraint blocks the undo.
-RARE_SEEDS: Final = () if "TABLE_SEED" in os.environ else (8840199,)
+#: With the first seed, a deferrable constraint blocks the undo. With the second, a script deletes a parent and its
+#: child under an enforced foreign key.
+RARE_SEEDS: Final = () if "TABLE_SEED" in os.environ else (8840199, 8930109)
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
 #: What PostgreSQL says about a value that its type rejects. It names the type instead of the column.
