@@ -2,13 +2,15 @@
 
 Usage: ``python -m benchmarks.peers [--rows N] [--differences N,...] [--json]``
 
-All libraries get the same data set. Cassandra sends a complete Merkle tree however many rows differ.
+All libraries get the same data set. Each figure is the median of five sets of changed rows, because the size of a
+sketch depends on their hashes. Cassandra sends a complete Merkle tree however many rows differ.
 ``benchmarks/peers/__init__.py`` lists the required tools.
 """
 
 from __future__ import annotations
 
 import asyncio
+import statistics
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -19,7 +21,7 @@ from numpy.typing import NDArray
 from antientropy import LmdbRowStore, Row, TokenRange
 from benchmarks import repair
 from benchmarks.common import Json, create_parser, format_table, log_progress, parse_numbers, print_result
-from benchmarks.peers import CASSANDRA, RECONCILIATION, skip_if_unavailable
+from benchmarks.peers import CASSANDRA, RECONCILIATION, Peer, skip_if_unavailable
 from benchmarks.rows import build_changes, create_stores
 
 _FULL_RANGE: Final = TokenRange.full()
@@ -39,18 +41,26 @@ def measure_differences(rows: int, counts: list[int], directory: Path) -> list[J
         parts = [np.column_stack((part.tokens, part.versions, part.digests)) for part in reader.digests([_FULL_RANGE])]
         reader.close()
     base_rows = np.concatenate(parts).astype(">u8")
-    files = [directory / "a.bin", directory / "b.bin"]
     for peer in (CASSANDRA, RECONCILIATION):
         with skip_if_unavailable(peer):
             log_progress(f"{peer.title}: finding differing rows")
             peer.build()
             for count in counts:
-                for file, changed_rows in zip(files, build_changes("updated", count, 0, rows), strict=True):
-                    file.write_bytes(_replace_rows(base_rows, changed_rows).tobytes())
-                output = peer.run(*files)
-                by_name = {peer.title: output["bytes"]} if "bytes" in output else output
-                results += [{"peer": name, "differences": count, "bytes": size} for name, size in by_name.items()]
+                runs = [_run_peer(peer, base_rows, count, number, directory) for number in range(repair.RUNS)]
+                for name in runs[0]:
+                    size = statistics.median(run[name] for run in runs)
+                    results.append({"peer": name, "differences": count, "bytes": size})
     return results
+
+
+def _run_peer(peer: Peer, base_rows: NDArray[np.uint64], count: int, run_number: int, directory: Path) -> Json:
+    """Update ``count`` rows, other ones in each run, and return the bytes that each library of ``peer`` needs."""
+    files = [directory / "a.bin", directory / "b.bin"]
+    changes = build_changes("updated", count, run_number * count, len(base_rows))
+    for file, changed_rows in zip(files, changes, strict=True):
+        file.write_bytes(_replace_rows(base_rows, changed_rows).tobytes())
+    output = peer.run(*files)
+    return {peer.title: output["bytes"]} if "bytes" in output else output
 
 
 def _replace_rows(columns: NDArray[np.uint64], rows: list[Row]) -> NDArray[np.uint64]:
