@@ -75,7 +75,8 @@ def build_summary(results: Json) -> str:
     idle_bytes = select_exchanges(idle, MONITORS, "bytes_per_second", 1000)
     exchange_bytes = select_exchanges(steady, HEARTBEATS, "bytes", 1000)
     exchange_cpu = select_exchanges(steady, HEARTBEATS, "cpu_us", 1000)
-    differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 100)
+    # With fewer differences, chance decides whether gossiper or riblt needs fewer bytes.
+    differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 1000)
     detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
     table_bytes = {
@@ -101,7 +102,7 @@ def build_summary(results: Json) -> str:
         ("CPU time of that exchange", exchange_cpu, gossipers, "{:,.0f} μs".format, min),
         ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
         ("CPU use of an idle member, one of 100 †", idle_cpu, swim, "{:.2f} %".format, min),
-        ("Finding 100 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
+        ("Finding 1,000 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
         ("Finding 1,000 changed rows in PostgreSQL, per database", table_bytes, ("reladiff",), format_bytes, min),
         ("Writes per second in the example store, 32 clients †", puts, ("etcd",), "{:,.0f}".format, max),
     ]
