@@ -75,7 +75,7 @@ def build_summary(results: Json) -> str:
     idle_bytes = select_exchanges(idle, MONITORS, "bytes_per_second", 1000)
     exchange_bytes = select_exchanges(steady, HEARTBEATS, "bytes", 1000)
     exchange_cpu = select_exchanges(steady, HEARTBEATS, "cpu_us", 1000)
-    # With fewer differences, chance decides whether gossiper or riblt needs fewer bytes.
+    # With fewer differences, chance can decide whether gossiper or riblt needs fewer bytes.
     differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 1000)
     detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
