@@ -2,7 +2,7 @@
 
 Usage: ``python -m benchmarks.peers [--rows N] [--differences N,...] [--json]``
 
-All libraries get the same data set. Each figure is the median of five sets of changed rows, because the size of a
+All libraries get the same base rows. Each figure is the median of five sets of changed rows, because the size of a
 sketch depends on their hashes. Cassandra sends a complete Merkle tree however many rows differ.
 ``benchmarks/peers/__init__.py`` lists the required tools.
 """
