@@ -34,9 +34,9 @@ from gossiper_tools.tablediff import TableRepair, compare, repair_schema, undo
 
 FIRST_SEED: Final = int(os.environ.get("TABLE_SEED", "0"))
 SEEDS: Final = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("TABLE_EXAMPLES", "54")))
-#: With the first seed, a deferrable constraint blocks the undo. With the second, a script deletes a parent and its
-#: child under an enforced foreign key.
-RARE_SEEDS: Final = () if "TABLE_SEED" in os.environ else (8840199, 8930109)
+#: With the first two seeds, a deferrable constraint blocks the undo of a unique value and of a primary key. With the
+#: third, a script deletes a parent and its child under an enforced foreign key.
+RARE_SEEDS: Final = () if "TABLE_SEED" in os.environ else (8840199, 8950224, 8930109)
 #: The number of unrepaired rows that a result names.
 UNREPAIRED_ROWS_MAX: Final = 20
 #: What PostgreSQL says about a value that its type rejects. It names the type instead of the column.
@@ -231,7 +231,11 @@ class Trial:
         unrestored = [table for table in example.tables if diff_rows(before[table], current[table]).keys]
         assert unrestored, "the undo restored every row, but reported that it is incomplete"
         bound = [table for table in example.tables if oracle.is_bound_by_deferrable_constraint(example, table)]
-        blocked = {table for table in bound if oracle.has_unique_conflict(table, before, current)}
+        blocked = set()
+        for table in bound:
+            # If another key identifies the rows, a primary key can pass from one row to another too.
+            if any(oracle.has_unique_conflict(table, unique, before, current) for unique in (table.key, table.unique)):
+                blocked.add(table)
         for table in unrestored:
             assert blocked & oracle.list_related_tables(example, table), f"the undo of {table.name} is incomplete"
 

@@ -230,13 +230,13 @@ def is_bound_by_deferrable_constraint(example: Example, table: Table) -> bool:
     return bool(children) and any(_has_deferrable_constraint(example, each) for each in (table, *children))
 
 
-def has_unique_conflict(table: Table, wanted: Snapshot, current: Snapshot) -> bool:
-    """Return True if a `wanted` row needs unique values that another row of `current` holds. NULL never conflicts."""
-    if not table.unique:
+def has_unique_conflict(table: Table, columns: list[Column], wanted: Snapshot, current: Snapshot) -> bool:
+    """Return True if a `wanted` row needs values of `columns` that another `current` row holds, and none is NULL."""
+    if not columns:
         return False
-    holders = {row.get_values(table.unique): key for key, row in current[table].items()}
+    holders = {row.get_values(columns): key for key, row in current[table].items()}
     for key, row in wanted[table].items():
-        values = row.get_values(table.unique)
+        values = row.get_values(columns)
         if None not in values and holders.get(values, key) != key:
             return True
     return False
@@ -407,5 +407,5 @@ class Expectation:
         return (
             bool(_list_children(example, table))
             and may_be_stuck
-            and has_unique_conflict(table, self.source, self.before)
+            and has_unique_conflict(table, table.unique, self.source, self.before)
         )
