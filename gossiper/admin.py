@@ -42,7 +42,7 @@ from peerkit.values import decode_value, encode_value
 logger = get_logger(__name__)
 
 NOT_READY_MESSAGE: Final = "node is not ready"
-GOSSIP_DISABLED_MESSAGE: Final = "gossip is disabled on this node; enable it first with nodetool enablegossip"
+GOSSIP_DISABLED_MESSAGE: Final = "gossip is disabled on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
 LEFT_CLUSTER_MESSAGE: Final = (
     "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
@@ -191,7 +191,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             counters=(admin_pb2.CounterView(name=name, value=value) for name, value in info.counters),
             memory_resident_bytes=get_resident_memory_bytes(),
             status=local_view.status,
-            # If gossip was already disabled when the node was drained, the health change was never published.
+            # If gossip had already ended when the node was drained, the health change was never published.
             serving=local_view.serving and not self._is_drained and not certificate_error,
             health_reason=certificate_error or local_view.health_reason or ("draining" if self._is_drained else ""),
             failure=self._node.failure or "",
@@ -244,32 +244,8 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await self._application.stop_serving("draining")
         if self._node.info().gossip_active:
             self._node.set_health(serving=False, reason="draining")
-            # Unlike ``disable_gossip()``, this also works while the node is joining, because a drain is never undone.
-            await self._loop.run(self._runner.disable_gossip)
+            await self._loop.run(self._runner.end_gossip)
         return admin_pb2.DrainResponse(endpoint=endpoint)
-
-    @_operation
-    async def DisableGossip(self, _: admin_pb2.DisableGossipRequest) -> admin_pb2.DisableGossipResponse:  # noqa: N802
-        """Announce a shutdown and stop gossiping."""
-        local_view = self._get_local_view()
-        is_active = self._node.info().gossip_active
-        if is_active and local_view.status != Status.NORMAL:
-            status = local_view.status or "not yet a member"
-            raise LifecycleError(f"cannot disable gossip while the node is {status}; stop the node instead")
-        if is_active:
-            await self._node.disable_gossip()
-        return admin_pb2.DisableGossipResponse(endpoint=local_view.endpoint, changed=is_active)
-
-    @_operation
-    async def EnableGossip(self, _: admin_pb2.EnableGossipRequest) -> admin_pb2.EnableGossipResponse:  # noqa: N802
-        """Resume gossiping with a new generation."""
-        is_active = self._node.info().gossip_active
-        if self._is_drained:
-            raise LifecycleError(self._describe_disabled_gossip())
-        if not is_active:
-            await self._node.enable_gossip()
-        info = self._node.info()
-        return admin_pb2.EnableGossipResponse(endpoint=info.endpoint, changed=not is_active, generation=info.generation)
 
     @_operation
     async def Remove(self, request: admin_pb2.RemoveRequest) -> admin_pb2.RemoveResponse:  # noqa: N802
@@ -374,7 +350,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             raise LifecycleError(self._describe_disabled_gossip())
 
     def _describe_disabled_gossip(self) -> str:
-        """Return a message that explains why gossip is disabled and how to enable it again."""
+        """Return a message that explains why gossip is disabled and what to do."""
         if self._node.failure is not None:
             return self._node.failure
         if self._get_local_view().status == Status.LEFT:

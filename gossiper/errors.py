@@ -36,7 +36,7 @@ class PublishError(GossipError):
 class DeliveryError(GossipError):
     """Gossip has stopped, but no peer acknowledged some broadcasts or published values.
 
-    Unlike the other errors, it does not undo the call: the node has stopped, left or disabled gossip as requested.
+    Unlike the other errors, it does not undo the call: the node has stopped or left as requested.
     """
 
 

@@ -126,7 +126,7 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     async def _decommission(self, *, force: bool) -> None:
         node = self._node
         if not (self._is_leaving() or node.failure or node.gossiper.info().gossip_active):
-            raise ClusterError("cannot hand off partitions while gossip is off; use nodetool enablegossip")
+            raise ClusterError("cannot hand off partitions while gossip is off; restart the node")
         await node.decommission(force=force)
 
     async def CancelDecommission(  # noqa: N802

@@ -326,7 +326,7 @@ class RosterExchange:
     async def _publish(self) -> None:
         ring, gossiper = self._ring, self._gossiper
         view = gossiper.member(gossiper.endpoint)
-        # An operator may have disabled gossip. The next round tries again.
+        # An operator may have drained the node.
         with suppress(NotRunningError, LifecycleError):
             await publish_changes(gossiper, {DIGEST_KEY: ring.digest})
             if view is not None and view.status == (Status.NORMAL if ring.member.is_leaving else Status.LEAVING):

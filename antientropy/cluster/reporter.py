@@ -77,7 +77,7 @@ class Reporter:
         if now >= self._load_due_at and not failure:
             self._load_due_at = now + _LOAD_INTERVALS * interval_seconds
             values["LOAD"] = f"{await asyncio.to_thread(lambda: self._store.stored_bytes):.9e}"
-        with suppress(GossipError):  # An operator may have disabled gossip.
+        with suppress(GossipError):  # An operator may have drained the node.
             await publish_changes(self._gossiper, values)
         await self._replica.probe_disk()
 
@@ -93,7 +93,7 @@ class Reporter:
 
     def _set_health(self, reason: str) -> None:
         gossiper = self._gossiper
-        with suppress(GossipError):  # An operator may have disabled gossip, or the node may be leaving.
+        with suppress(GossipError):  # An operator may have drained the node, or it may be leaving.
             view = gossiper.member(gossiper.endpoint)
             if view is None or not (view.serving or view.health_reason.startswith(_REASON_PREFIX)):
                 return

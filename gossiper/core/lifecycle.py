@@ -62,8 +62,6 @@ class Progress(Enum):
     """The live peers have convicted this node, or never reached it."""
     REACHABLE = auto()
     """A peer reaches or readmits this node, or no peer is alive."""
-    RESUMED = auto()
-    """Gossip is enabled again."""
 
 
 #: The next phase, by phase and event. An event that is not listed has no effect.
@@ -77,9 +75,7 @@ TRANSITIONS: Final = MappingProxyType(
         (Phase.JOINING, Progress.ADMITTED): Phase.MEMBER,
         (Phase.JOINING, Progress.SEARCH_OVER): Phase.MEMBER,
         (Phase.MEMBER, Progress.UNREACHABLE): Phase.ISOLATED,
-        (Phase.MEMBER, Progress.RESUMED): Phase.JOINING,
         (Phase.ISOLATED, Progress.REACHABLE): Phase.MEMBER,
-        (Phase.ISOLATED, Progress.RESUMED): Phase.JOINING,
     }
 )
 
@@ -130,13 +126,6 @@ class Lifecycle:
         is_alone = self.phase is Phase.ALONE
         self._search_until = self._state.now.monotonic + (search_seconds if is_alone else self._wait(ALONE_INTERVALS))
         self.update()
-
-    def resume(self) -> None:
-        """Require a new exchange before this node leads, because it has missed the claims made while it was silent."""
-        self.apply(Progress.RESUMED)
-        search_seconds = self._wait(ALONE_INTERVALS) if len(self._state.table) > 1 else 0.0
-        self._search_until = self._state.now.monotonic + search_seconds
-        self._sync_until, self._has_exchanged = math.inf, False
 
     def record_exchange(self, *, is_complete: bool) -> None:
         """Record that a peer has sent what this node lacked, or as much as fits. The rest may hold a claim."""

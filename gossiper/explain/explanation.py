@@ -37,7 +37,7 @@ class Reason(StrEnum):
     """DOWN: the endpoint went silent before it ever replied to a probe."""
     SHUT_DOWN = "shut_down"
     GOSSIP_DISABLED = "gossip_off"
-    """DOWN: the process is running, but gossip is disabled on it."""
+    """DOWN: the process is running, but gossip is disabled on it, as after a drain."""
     LEFT = "left"
     REMOVED = "removed"
     """An operator removed the endpoint by running a command on the node in ``removed_by``."""

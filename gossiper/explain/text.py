@@ -44,7 +44,7 @@ _LIVENESS_LABELS: Final = {
 }
 _REJOIN_ADVICE: Final = "To bring it back, start it with --rejoin or with an empty data directory."
 _SETTINGS_ADVICE: Final = "If it is already running, check its address, seeds and cluster name."
-_ENABLE_GOSSIP_ADVICE: Final = "Run nodetool enablegossip on this node, or restart it."
+_RESTART_ADVICE: Final = "Restart this node."
 _UNREACHABLE_ADVICE: Final = "Check its `advertise` setting, published ports, firewalls and packet loss."
 #: The verdict and advice for each reason whose text is fixed. `_get_verdict` builds the text for the others.
 _VERDICT_BY_REASON: Final = {
@@ -56,7 +56,7 @@ _VERDICT_BY_REASON: Final = {
     Reason.SHUT_DOWN: ("is DOWN: it was shut down", "Start it again."),
     Reason.GOSSIP_DISABLED: (
         "is DOWN: it is running, but its gossip is disabled",
-        "Run nodetool enablegossip on it, or restart it if it was drained.",
+        "It was drained or is stopping. Restart it.",
     ),
     Reason.LEFT: ("has LEFT the cluster permanently", _REJOIN_ADVICE),
     Reason.SAVED_PEER_ONLY: (
@@ -144,7 +144,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
         age_text = _format_age(explanation.gossip_disabled_seconds)
         return (
             f"was {_LIVENESS_LABELS[explanation.liveness]} {age_text}, when gossip was disabled on this node",
-            _ENABLE_GOSSIP_ADVICE,
+            _RESTART_ADVICE,
         )
     match explanation.reason:
         case Reason.RESPONSIVE:
@@ -185,7 +185,7 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
 
 def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.gossip_disabled_seconds is not None:
-        return "is this node. Its gossip is disabled, so other nodes see it as DOWN", _ENABLE_GOSSIP_ADVICE
+        return "is this node. Its gossip is disabled, so other nodes see it as DOWN", _RESTART_ADVICE
     if explanation.reason is Reason.UNREACHABLE:
         return (
             (
@@ -415,8 +415,10 @@ def _build_health_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
     elif health.timeout_multiplier > 1:
         yield "This node", f"may be unhealthy, so it waits {health.timeout_multiplier:g} times as long: {health.reason}"
     if health.grace_seconds > 0:
-        cause = "had gossip disabled" if health.paused_seconds is None else "was paused"
-        yield "This node", f"{cause}, so it will mark no node DOWN for another {format_duration(health.grace_seconds)}"
+        yield (
+            "This node",
+            f"was paused, so it will mark no node DOWN for another {format_duration(health.grace_seconds)}",
+        )
     elif health.paused_seconds is not None and health.pause_age_seconds is not None:
         yield (
             "This node",

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from gossiper import limits
 from gossiper.config import GossipConfig
-from gossiper.core.application_states import SILENT_STATUSES
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
 from gossiper.core.events import Event
@@ -523,7 +522,7 @@ class AsyncGossiper(GossiperBase):
 
     @_in_protocol_loop
     async def leave(self, *, timeout_seconds: float = 10.0) -> LeaveReport:
-        """Leave the cluster permanently: notify all live peers, wait for them to confirm, and disable gossip.
+        """Leave the cluster permanently: notify all live peers, wait for them to confirm, and end gossip.
 
         Canceling the call while it waits does not undo the departure.
 
@@ -552,34 +551,8 @@ class AsyncGossiper(GossiperBase):
         finally:
             runner.dispatch(ShutdownRequested())
         if runner.running:
-            await runner.disable_gossip()
+            await runner.end_gossip()
         return LeaveReport(tuple(informed_peers), tuple(uninformed_peers))
-
-    @_in_protocol_loop
-    async def disable_gossip(self) -> None:
-        """Announce a shutdown and stop gossiping until :meth:`enable_gossip` is called.
-
-        Raises:
-            DeliveryError: No peer acknowledged a broadcast or a published value. Gossip is disabled.
-            LifecycleError: This node is joining or has left, so gossip could not be enabled again.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        if self._runner.running and (status := self._runner.engine.local.status) in SILENT_STATUSES:
-            raise LifecycleError(
-                f"cannot disable gossip while the node is {status or 'not yet a member'}; stop the node instead"
-            )
-        await self._runner.disable_gossip()
-
-    @_in_protocol_loop
-    async def enable_gossip(self) -> None:
-        """Resume gossiping with a new generation.
-
-        Raises:
-            LifecycleError: Gossip is already enabled, or this node has left the cluster.
-            LocalStateError: The new generation cannot be written to disk.
-            NotRunningError: The gossiper has not been started or is stopping.
-        """
-        await self._runner.enable_gossip()
 
     @_in_protocol_loop
     async def reload_seeds(self) -> ReloadResult:
@@ -859,7 +832,5 @@ class Gossiper(GossiperBase):
     call_owner = _make_blocking(AsyncGossiper.call_owner)
     call_all = _make_blocking(AsyncGossiper.call_all)
     leave = _make_blocking(AsyncGossiper.leave)
-    disable_gossip = _make_blocking(AsyncGossiper.disable_gossip)
-    enable_gossip = _make_blocking(AsyncGossiper.enable_gossip)
     reload_seeds = _make_blocking(AsyncGossiper.reload_seeds)
     explain = _make_blocking(AsyncGossiper.explain)

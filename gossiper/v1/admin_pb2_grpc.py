@@ -69,16 +69,6 @@ class GossipAdminServiceStub(object):
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.DrainRequest.SerializeToString,
                 response_deserializer=gossiper_dot_v1_dot_admin__pb2.DrainResponse.FromString,
                 _registered_method=True)
-        self.DisableGossip = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/DisableGossip',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.DisableGossipRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.DisableGossipResponse.FromString,
-                _registered_method=True)
-        self.EnableGossip = channel.unary_unary(
-                '/gossiper.v1.GossipAdminService/EnableGossip',
-                request_serializer=gossiper_dot_v1_dot_admin__pb2.EnableGossipRequest.SerializeToString,
-                response_deserializer=gossiper_dot_v1_dot_admin__pb2.EnableGossipResponse.FromString,
-                _registered_method=True)
         self.Remove = channel.unary_unary(
                 '/gossiper.v1.GossipAdminService/Remove',
                 request_serializer=gossiper_dot_v1_dot_admin__pb2.RemoveRequest.SerializeToString,
@@ -166,20 +156,6 @@ class GossipAdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def DisableGossip(self, request, context):
-        """Announces a shutdown and stops gossiping until EnableGossip is called.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def EnableGossip(self, request, context):
-        """Resumes gossiping with a new generation.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Remove(self, request, context):
         """Permanently removes a dead node.
         """
@@ -259,16 +235,6 @@ def add_GossipAdminServiceServicer_to_server(servicer, server):
                     servicer.Drain,
                     request_deserializer=gossiper_dot_v1_dot_admin__pb2.DrainRequest.FromString,
                     response_serializer=gossiper_dot_v1_dot_admin__pb2.DrainResponse.SerializeToString,
-            ),
-            'DisableGossip': grpc.unary_unary_rpc_method_handler(
-                    servicer.DisableGossip,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.DisableGossipRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.DisableGossipResponse.SerializeToString,
-            ),
-            'EnableGossip': grpc.unary_unary_rpc_method_handler(
-                    servicer.EnableGossip,
-                    request_deserializer=gossiper_dot_v1_dot_admin__pb2.EnableGossipRequest.FromString,
-                    response_serializer=gossiper_dot_v1_dot_admin__pb2.EnableGossipResponse.SerializeToString,
             ),
             'Remove': grpc.unary_unary_rpc_method_handler(
                     servicer.Remove,
@@ -490,60 +456,6 @@ class GossipAdminService(object):
             '/gossiper.v1.GossipAdminService/Drain',
             gossiper_dot_v1_dot_admin__pb2.DrainRequest.SerializeToString,
             gossiper_dot_v1_dot_admin__pb2.DrainResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def DisableGossip(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/DisableGossip',
-            gossiper_dot_v1_dot_admin__pb2.DisableGossipRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.DisableGossipResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def EnableGossip(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/gossiper.v1.GossipAdminService/EnableGossip',
-            gossiper_dot_v1_dot_admin__pb2.EnableGossipRequest.SerializeToString,
-            gossiper_dot_v1_dot_admin__pb2.EnableGossipResponse.FromString,
             options,
             channel_credentials,
             insecure,

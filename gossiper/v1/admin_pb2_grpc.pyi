@@ -50,10 +50,6 @@ class GossipAdminServiceStub:
     """
     Drain: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
-    DisableGossip: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DisableGossipRequest, _admin_pb2.DisableGossipResponse]
-    """Announces a shutdown and stops gossiping until EnableGossip is called."""
-    EnableGossip: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EnableGossipRequest, _admin_pb2.EnableGossipResponse]
-    """Resumes gossiping with a new generation."""
     Remove: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]
     """Permanently removes a dead node."""
     Assassinate: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]
@@ -89,10 +85,6 @@ class GossipAdminServiceAsyncStub(GossipAdminServiceStub):
     """
     Drain: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]  # type: ignore[assignment]
     """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
-    DisableGossip: _aio.UnaryUnaryMultiCallable[_admin_pb2.DisableGossipRequest, _admin_pb2.DisableGossipResponse]  # type: ignore[assignment]
-    """Announces a shutdown and stops gossiping until EnableGossip is called."""
-    EnableGossip: _aio.UnaryUnaryMultiCallable[_admin_pb2.EnableGossipRequest, _admin_pb2.EnableGossipResponse]  # type: ignore[assignment]
-    """Resumes gossiping with a new generation."""
     Remove: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveRequest, _admin_pb2.RemoveResponse]  # type: ignore[assignment]
     """Permanently removes a dead node."""
     Assassinate: _aio.UnaryUnaryMultiCallable[_admin_pb2.AssassinateRequest, _admin_pb2.AssassinateResponse]  # type: ignore[assignment]
@@ -167,22 +159,6 @@ class GossipAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DrainResponse, _abc.Awaitable[_admin_pb2.DrainResponse]]:
         """Stops serving and announces a shutdown. The process keeps running without gossip until it is restarted."""
-
-    @_abc_1.abstractmethod
-    def DisableGossip(
-        self,
-        request: _admin_pb2.DisableGossipRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.DisableGossipResponse, _abc.Awaitable[_admin_pb2.DisableGossipResponse]]:
-        """Announces a shutdown and stops gossiping until EnableGossip is called."""
-
-    @_abc_1.abstractmethod
-    def EnableGossip(
-        self,
-        request: _admin_pb2.EnableGossipRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.EnableGossipResponse, _abc.Awaitable[_admin_pb2.EnableGossipResponse]]:
-        """Resumes gossiping with a new generation."""
 
     @_abc_1.abstractmethod
     def Remove(

@@ -1,7 +1,4 @@
-"""Commands that control gossip on one node: ``disablegossip``, ``enablegossip`` and ``reloadseeds``.
-
-Commands that also exist in Cassandra print the same text as they do there.
-"""
+"""The command ``reloadseeds``, which prints the same text as it does in Cassandra."""
 
 from __future__ import annotations
 
@@ -11,29 +8,6 @@ from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import to_single_line
 from peerkit.logs import escape_unprintable
-
-
-@node_command("nodetool disablegossip")
-def disablegossip(options: Options) -> None:
-    """Stop gossip on the node.
-
-    The other nodes mark it as down, but it continues to serve clients. Use enablegossip to resume gossip.
-    """
-    with connect(options) as node:
-        response = node.execute("DisableGossip")
-    options.show({"endpoint": response.endpoint, "gossip_active": False, "changed": response.changed})
-
-
-@node_command("nodetool enablegossip")
-def enablegossip(options: Options) -> None:
-    """Resume gossip on the node.
-
-    This does not work on a node that was drained or has left the cluster. Restart such a node instead.
-    """
-    with connect(options) as node:
-        response = node.execute("EnableGossip")
-    content = {"endpoint": response.endpoint, "gossip_active": True, "changed": response.changed}
-    options.show({**content, "generation": response.generation})
 
 
 def _format_seeds(seeds: Sequence[str]) -> str:

@@ -51,7 +51,6 @@ Examples:
 
 #: Commands that take a node out of service or give up rows, and are never suggested as the correction of a typo.
 _DISRUPTIVE_COMMANDS: Final = (
-    "disablegossip",
     "decommission",
     "drain",
     "removenode",
@@ -110,8 +109,6 @@ for _command in (
     info.replicas,
     repair.repair,
     repair_admin.repair_admin,
-    gossip.disablegossip,
-    gossip.enablegossip,
     gossip.reloadseeds,
     user_events.event,
     topology.decommission,

@@ -116,9 +116,7 @@ def _build_notes(view: StatusView) -> list[str]:
         failure = escape_unprintable(info.failure)
         notes.append(f"gossip has stopped on the queried node, so this view may be stale: {failure}")
     elif not info.gossip_active:
-        can_enable_gossip = info.status != "LEFT" and info.health_reason != "draining"
-        hint = " (nodetool enablegossip)" if can_enable_gossip else ""
-        notes.append(f"gossip is off on the queried node, so this view may be stale{hint}")
+        notes.append("gossip is off on the queried node, so this view may be stale")
     notes += [
         f"{escape_unprintable(member.endpoint)} is up but not serving: "
         f"{escape_unprintable(member.health_reason or '(no reason)')}"

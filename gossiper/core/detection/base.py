@@ -84,9 +84,6 @@ class FailureDetection(ABC):
         """Return the effects that end all observation, because gossip stops."""
         return []
 
-    def resume(self) -> None:  # noqa: B027 - a default
-        """Observe again after ``stop``. The members were not silent, although nothing has arrived."""
-
     def pack_heartbeats(self, listed: Buckets, as_of_ms: int) -> HeartbeatColumn | None:  # noqa: ARG002 - a default
         """Return the heartbeats of the members outside the ``listed`` buckets, if an exchange must carry them."""
         return None

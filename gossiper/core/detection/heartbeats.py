@@ -74,7 +74,7 @@ class GossipedHeartbeats(FailureDetection):
         """Mark the members down whose phi exceeds the threshold, unless this process has just been paused."""
         table, now = self._state.table, self._state.now.monotonic
         if now - self._round_at > max(self._pause_seconds, 2 * self._interval_seconds):
-            self.resume()
+            self._grace_until = now + self._pause_seconds
         self._round_at = now
         for member, detector in list(self._detectors.items()):
             if table.get(member.endpoint) is not member:
@@ -88,11 +88,6 @@ class GossipedHeartbeats(FailureDetection):
         self._state.apply_heartbeat(member, reply.heartbeat, member.endpoint)
         self._state.peers.record_probe_reply(member, reply.health_score)
         return []
-
-    def resume(self) -> None:
-        """Ignore all silence for a while."""
-        self._round_at = self._state.now.monotonic
-        self._grace_until = self._round_at + self._pause_seconds
 
     @property
     def grace_seconds(self) -> float:

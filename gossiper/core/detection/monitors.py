@@ -154,10 +154,6 @@ class Monitors(FailureDetection):
         watch, self._timeouts.watch = self._timeouts.watch, None
         return [] if watch is None else watch.close()
 
-    def resume(self) -> None:
-        """Verify the convictions that were under investigation when gossip stopped."""
-        self._verify_convictions(list(self._state.peers.live))
-
     def _wake_investigator(self) -> None:
         if self._investigations:
             self._timeouts.wake_in(0.0)

@@ -115,7 +115,7 @@ class Timeouts:
 
     def has_caught_up(self) -> bool:
         """Return False just after a pause, because replies from that time may still be waiting to be read."""
-        return self.has_lasted(self.health.resumed_at, min(self.health.paused_seconds or math.inf, self.late_seconds))
+        return self.has_lasted(self.health.resumed_at, min(self.health.paused_seconds, self.late_seconds))
 
     def is_due(self, time: float) -> bool:
         """Return True if the monotonic ``time`` has come."""

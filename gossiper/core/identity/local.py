@@ -142,16 +142,12 @@ class LocalEndpoint:
         self._started_at = self._state.now.monotonic - min(1.0, max(0.0, self._state.now.wall - generation))
         self._state.publish(values, version_of(1, 0), expiries_ms)
 
-    def resume(self, generation: int, changes: Mapping[str, str | None]) -> None:
-        """Start an already persisted generation, and republish the current values with ``changes`` applied."""
-        states = self._state.table.get_view(self._state.table.local)._versioned  # noqa: SLF001 - internal to the library
-        expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
-        self.start(generation, {**self.values(), **changes}, expiries_ms)
-
     def handle_generation_persisted(self, generation: int) -> None:
         """Switch to ``generation`` now that it has been written to disk. That refutes any departure too."""
         if generation > self.generation and self.can_publish:
-            self.resume(generation, {ApplicationState.REJOINED: str(generation)})
+            states = self._state.table.local.values
+            expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
+            self.start(generation, {**self.values(), ApplicationState.REJOINED: str(generation)}, expiries_ms)
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""

@@ -52,7 +52,7 @@ class LocalHealth:
         self.resumed_at = -math.inf
         """The monotonic time at which the last pause ended."""
         self.paused_seconds = 0.0
-        """The length of the last pause, or 0 if the last interruption was caused by disabling gossip."""
+        """The length of the last pause, or 0 if there was none."""
         self._late_threshold_seconds = max(LATE_SECONDS_MIN, LATE_INTERVALS * interval_seconds)
         self._pause_threshold_seconds = max(PAUSE_SECONDS_MIN, PAUSE_INTERVALS * interval_seconds)
         self._pauses: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)
@@ -105,11 +105,6 @@ class LocalHealth:
 
     def _raise_score(self, points: int, reason: str, now: float) -> None:
         self.score, self.reason, self.raised_at = min(HEALTH_SCORE_MAX, self.score + points), reason, now
-
-    def record_gossip_disabled(self, since: float, now: float) -> None:
-        """Record a period in which gossip was disabled, so that it does not count toward any peer's silence."""
-        self._pauses.append((now, now - since))
-        self.resumed_at, self.paused_seconds = now, 0.0
 
     def measure_seconds(self, since: float, now: float) -> float:
         """Return the seconds from ``since`` to ``now`` for which this process was running."""
