@@ -29,7 +29,7 @@ class EndpointView:
         states_version: The version up to which all application states are known.
         interval_ms: The endpoint's gossip interval, in milliseconds.
         liveness: The liveness of the endpoint according to the local node.
-        metadata: The strings that the endpoint publishes, by key, excluding deleted and expired values. Uppercase
+        metadata: The strings that the endpoint publishes, by key, excluding deleted values. Uppercase
             keys, such as DC and RACK, come from the library.
         confirmed: Whether the endpoint has ever replied to this node, or was reported by the cluster when this node
             started. An unconfirmed endpoint may have been fabricated by a peer, so it does not count as a member.
@@ -42,7 +42,7 @@ class EndpointView:
     interval_ms: int
     liveness: Liveness
     _versioned: Mapping[str, VersionedValue]
-    """The metadata with the version and expiry time of each value, which only the library needs."""
+    """The metadata with the version of each value, which only the library needs."""
     confirmed: bool = True
     metadata: Mapping[str, str] = field(init=False, compare=False)
 

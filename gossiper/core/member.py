@@ -80,8 +80,6 @@ class Member:
     status: str = ""
     expire_ms: float = math.inf
     """The Unix time in milliseconds at which a member that has left or was removed is forgotten."""
-    notified_ms: int = 0
-    """The wall-clock time as of which subscribers know which values have expired."""
 
     # What this node has observed, which only ``liveness.peers`` writes.
     state: LivenessState = LivenessState.UNKNOWN
@@ -152,13 +150,13 @@ class Member:
         return self.get(ApplicationState.HOST_ID)
 
     def get(self, key: str) -> str | None:
-        """Return a value that never expires, such as a managed one, or None if it is absent or deleted."""
+        """Return a value, or None if it is absent or deleted."""
         value = self.values.get(key)
         return None if value is None or value.deleted else value.value
 
-    def build_view(self, wall_ms: int) -> EndpointView:
-        """Return an immutable snapshot, without the values that are deleted or have expired by ``wall_ms``."""
-        values = {key: v for key, v in self.values.items() if not (v.deleted or 0 < v.expires_at_ms <= wall_ms)}
+    def build_view(self) -> EndpointView:
+        """Return an immutable snapshot, without the deleted values."""
+        values = {key: v for key, v in self.values.items() if not v.deleted}
         return EndpointView(
             self.endpoint,
             self.generation,

@@ -63,14 +63,11 @@ class VersionedValue:
         version: The version under which the owner published the value. Versions increase within a generation.
         value: The published string, which is empty for a tombstone.
         deleted: Whether this is a tombstone, which records that the key was deleted.
-        expires_at_ms: The time, in milliseconds since the Unix epoch, after which all nodes treat the value as absent.
-            0 means that the value never expires.
     """
 
     version: int
     value: str
     deleted: bool = False
-    expires_at_ms: int = 0
 
 
 V = TypeVar("V")

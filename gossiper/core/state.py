@@ -158,15 +158,14 @@ class ClusterState:
         for member in self.table:
             member.acked_local_version = 0
 
-    def publish(self, values: Mapping[str, str | None], version: int, expiries_ms: Mapping[str, int]) -> None:
-        """Set local values under ``version``. None deletes a key. ``expiries_ms`` maps keys to Unix expiry times."""
+    def publish(self, values: Mapping[str, str | None], version: int) -> None:
+        """Set local values under ``version``. None deletes a key."""
         local = self.table.local
         if version <= local.states_version:
             raise ValueError(f"version must be higher than {local.states_version}, got {version}")
         new_values = dict(local.values)
         for key, text in values.items():
-            expiry_ms = 0 if text is None else expiries_ms.get(key, 0)
-            new_values[key] = VersionedValue(version, text or "", text is None, expiry_ms)
+            new_values[key] = VersionedValue(version, text or "", text is None)
         self._change_values(local, new_values, version, local.gc_version)
         # Deleted keys must not use up the limits, so the oldest tombstones give way.
         for tombstone_version in sorted(value.version for value in new_values.values() if value.deleted):
@@ -358,7 +357,7 @@ class ClusterState:
         self, member: Member, values: dict[str, VersionedValue], version: int, gc_version: int
     ) -> EndpointView:
         """Replace the values of a member, emit ``StateChanged`` if any differs, and return the previous view."""
-        old = member.build_view(member.notified_ms)  # What subscribers know, however the wall clock has moved since.
+        old = self.table.get_view(member)
         self.table.set_values(member, values, version, gc_version)
         new = self.table.get_view(member)
         before, after = old._versioned, new._versioned  # noqa: SLF001 - a value that is published again has changed
@@ -415,16 +414,13 @@ class ClusterState:
         self.hosts.resolve(member)
 
     def remove_expired(self) -> None:
-        """Forget expired and silent endpoints, and report expired values. The engine calls this once per round."""
+        """Forget expired and silent endpoints. The engine calls this once per round."""
         now, wall_ms = self.now, self.now.wall_ms
         for member in list(self.peers.absent):
             if member.expire_ms <= wall_ms:
                 self._forget(member, "expired", FOREVER)
             elif self._should_forget(member):
                 self._forget_silent(member)
-        for member in list(self.table.expiring):
-            if _has_crossed_expiry(member, wall_ms):
-                self._change_values(member, member.values, member.states_version, member.gc_version)
         self._young_members = dict.fromkeys(filter(self._is_young, self._young_members))
         self.quarantine.drop_expired(now.monotonic)
         self.saved_peers.drop_expired(now.wall)
@@ -495,12 +491,6 @@ def merge_values(
 
 def _purge(values: dict[str, VersionedValue], up_to_version: int) -> dict[str, VersionedValue]:
     return {key: value for key, value in values.items() if not (value.deleted and value.version <= up_to_version)}
-
-
-def _has_crossed_expiry(member: Member, wall_ms: int) -> bool:
-    # A clock that steps back makes expired values visible again. Unless that is reported too, watchers miss them.
-    start_ms, end_ms = sorted((member.notified_ms, wall_ms))
-    return any(start_ms < value.expires_at_ms <= end_ms for value in member.values.values())
 
 
 def _get_apply_order(state: EndpointState) -> tuple[bool, int, str]:

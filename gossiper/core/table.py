@@ -40,7 +40,6 @@ class EndpointTable:
         now: The time of the event being handled. The engine sets it.
         has_verdicts: Whether members are admitted and convicted for the whole cluster, which monitors do.
         checksum: The XOR of the checksums of all members.
-        expiring: The members that have a value with an expiry time.
     """
 
     def __init__(self, local: Member, now: Now, *, has_verdicts: bool) -> None:
@@ -48,7 +47,6 @@ class EndpointTable:
         self.now = now
         self.has_verdicts = has_verdicts
         self.checksum = 0
-        self.expiring: dict[Member, None] = {}
         self._members: dict[str, Member] = {}
         self._buckets: defaultdict[int, dict[Member, None]] = defaultdict(dict)
         self._bucket_checksums = [0] * BUCKETS_MAX
@@ -77,7 +75,7 @@ class EndpointTable:
 
     def get_view(self, member: Member) -> EndpointView:
         """Return an immutable snapshot of a member as of now."""
-        return member.build_view(self.now.wall_ms)
+        return member.build_view()
 
     # -- plausibility ------------------------------------------------------------------------------------------------
 
@@ -104,7 +102,6 @@ class EndpointTable:
         """Remove a member."""
         del self._members[member.endpoint]
         del self._buckets[member.address_hash % BUCKETS_MAX][member]
-        self.expiring.pop(member, None)
         self._changed_verdicts.pop(member, None)
         self._set_checksum(member, 0)
 
@@ -125,16 +122,11 @@ class EndpointTable:
         """Replace the values of a member, which must be complete up to ``version``."""
         old_status = member.get(ApplicationState.STATUS)
         member.values, member.states_version, member.gc_version = values, version, gc_version
-        member.notified_ms = self.now.wall_ms
         status = member.get(ApplicationState.STATUS)
         if status != old_status:
             member.status = parse_status(status)
             member.expire_ms = parse_expiry_ms(status or "", self.now.wall) if member.is_gone else math.inf
         member.values_checksum = 0 if member.is_gone else _hash_values(values)
-        if any(value.expires_at_ms for value in values.values()):
-            self.expiring[member] = None
-        else:
-            self.expiring.pop(member, None)
         self._update_checksum(member)
 
     def emit(self, event: Event) -> None:
@@ -187,5 +179,5 @@ def _hash_values(values: dict[str, VersionedValue]) -> int:
     checksum = 0
     for key, value in values.items():
         if not value.deleted:
-            checksum ^= xxh32_intdigest(f"{key} {value.expires_at_ms} {value.value}".encode())
+            checksum ^= xxh32_intdigest(f"{key} {value.value}".encode())
     return checksum

@@ -12,7 +12,7 @@ import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import tzinfo
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from gossiper import limits
 from gossiper.config import GossipConfig
@@ -55,9 +55,6 @@ if TYPE_CHECKING:
     from gossiper.explain.explanation import Explanation
 
 #: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
-SETTLED_POLLS_MIN: Final = 3
-#: The maximum TTL of a published value. A value that lives longer than a year should not have a TTL.
-TTL_SECONDS_MAX: Final = 366 * 86_400
 
 
 G = TypeVar("G", bound=GossiperBase)
@@ -456,17 +453,15 @@ class AsyncGossiper(GossiperBase):
         previous_view: list[tuple[str, Liveness]] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds):
-                while stable_polls < SETTLED_POLLS_MIN:
-                    await asyncio.sleep(self.config.interval_seconds)
-                    current_view = [(view.endpoint, view.liveness) for view in self.members()]
-                    # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
-                    all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
-                    stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
-                    previous_view = current_view
-        return stable_polls >= SETTLED_POLLS_MIN
+                await asyncio.sleep(self.config.interval_seconds)
+                current_view = [(view.endpoint, view.liveness) for view in self.members()]
+                # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
+                all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
+                stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
+                previous_view = current_view
 
     @_in_protocol_loop
-    async def publish(self, values: Mapping[str, str | None], *, ttl_seconds: float | None = None) -> int:
+    async def publish(self, values: Mapping[str, str | None]) -> int:
         """Publish values of this node, which every member reads in its ``metadata``.
 
         Keys that start with a lowercase letter are reserved for the application. It may also publish uppercase keys
@@ -477,8 +472,6 @@ class AsyncGossiper(GossiperBase):
 
         Args:
             values: The values to publish, by key. A value of None deletes the key.
-            ttl_seconds: The time in seconds, at most 366 days, after which the values expire on every node, even if
-                this node is down by then. By default they never expire.
 
         Returns:
             The version assigned to all of the values.
@@ -490,12 +483,7 @@ class AsyncGossiper(GossiperBase):
             LifecycleError: This node is leaving the cluster.
             NotRunningError: The gossiper has not been started, has left the cluster or is stopping.
         """
-        values, expires_at_ms = arguments.check_values(values), 0
-        if ttl_seconds is not None:
-            if not 0 < arguments.check_number("ttl_seconds", ttl_seconds) <= TTL_SECONDS_MAX:
-                raise PublishError(f"ttl_seconds must be above 0 and at most {TTL_SECONDS_MAX}, got {ttl_seconds}")
-            expires_at_ms = round((self._runner.clock().wall + float(ttl_seconds)) * 1000)
-        return await self._runner.publish(values, expires_at_ms)
+        return await self._runner.publish(arguments.check_values(values))
 
     @_in_protocol_loop
     async def broadcast(self, name: str, payload: bytes | str = b"") -> None:

@@ -191,7 +191,7 @@ class WatchedValue:
     Attributes:
         endpoint: The member that publishes the key.
         key: The complete key, including the watched prefix.
-        value: The new value, or None if the key was deleted or has expired, or if the member has departed.
+        value: The new value, or None if the key was deleted, or if the member has departed.
     """
 
     endpoint: str

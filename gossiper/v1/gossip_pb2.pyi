@@ -105,7 +105,7 @@ class GossipDigest(_message.Message):
     """The node has all application states up to and including this version."""
     verdict: _builtins.int
     values_checksum: _builtins.int
-    """The XOR of the xxh32 of "<key> <expires_at_ms> <value>" for each value that is not deleted. It is 0, and not
+    """The XOR of the xxh32 of "<key> <value>" for each value that is not deleted. It is 0, and not
     compared, if the endpoint has left or was removed, or if the sender computes no checksums.
     """
     def __init__(
@@ -701,14 +701,11 @@ class Value(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
-    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     version: _builtins.int
     value: _builtins.str
     deleted: _builtins.bool
     """If true, this value is a tombstone. It has a version and is gossiped like any other value."""
-    expires_at_ms: _builtins.int
-    """The Unix time in milliseconds after which all nodes treat the value as absent, even if its owner is gone. 0 for never."""
     def __init__(
         self,
         *,
@@ -716,11 +713,10 @@ class Value(_message.Message):
         version: _builtins.int = ...,
         value: _builtins.str = ...,
         deleted: _builtins.bool = ...,
-        expires_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "expires_at_ms", b"expires_at_ms", "key", b"key", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "key", b"key", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -262,7 +262,7 @@ def _serialize_values(values: _Values) -> bytes:
     """Return the encoding of an ``EndpointState`` that has only ``values``."""
     wire = gossip_pb2.EndpointState()
     for key, v in values:
-        wire.values.add(key=key, version=v.version, value=v.value, deleted=v.deleted, expires_at_ms=v.expires_at_ms)
+        wire.values.add(key=key, version=v.version, value=v.value, deleted=v.deleted)
     return wire.SerializeToString()
 
 
@@ -661,7 +661,7 @@ def _decode_values(wire: gossip_pb2.EndpointState) -> tuple[_Values, int]:
         if version <= from_version:
             reject("invalid_field", f"version of {key} of {endpoint} must be above {from_version}, got {version}")
         latest_version = max(latest_version, version)
-        values[key] = VersionedValue(version, value, deleted, check_number("expires_at_ms", item.expires_at_ms))
+        values[key] = VersionedValue(version, value, deleted)
     if not is_within_state_limits(values):
         reject(
             "too_large",

@@ -18,8 +18,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import replace
-from types import MappingProxyType
 from typing import Final
 
 from gossiper.core.application_states import (
@@ -114,18 +112,13 @@ class LocalEndpoint:
         return not (self.stopped or self._has_stopped())
 
     def values(self) -> dict[str, str | None]:
-        """Return the published values, excluding deleted and expired ones."""
+        """Return the published values, excluding deleted ones."""
         view = self._state.table.get_view(self._state.table.local)
         return dict(view.metadata)
 
     # -- generations -------------------------------------------------------------------------------------------------
 
-    def start(
-        self,
-        generation: int,
-        values: Mapping[str, str | None],
-        expiries_ms: Mapping[str, int] = MappingProxyType({}),
-    ) -> None:
+    def start(self, generation: int, values: Mapping[str, str | None]) -> None:
         """Start a generation that is already persisted, and publish ``values`` in it.
 
         Raises:
@@ -140,14 +133,12 @@ class LocalEndpoint:
         self._state.start_generation(generation)
         # The generation is a Unix timestamp. Count ticks from that second, so that peers can predict them.
         self._started_at = self._state.now.monotonic - min(1.0, max(0.0, self._state.now.wall - generation))
-        self._state.publish(values, version_of(1, 0), expiries_ms)
+        self._state.publish(values, version_of(1, 0))
 
     def handle_generation_persisted(self, generation: int) -> None:
         """Switch to ``generation`` now that it has been written to disk. That refutes any departure too."""
         if generation > self.generation and self.can_publish:
-            states = self._state.table.local.values
-            expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
-            self.start(generation, {**self.values(), ApplicationState.REJOINED: str(generation)}, expiries_ms)
+            self.start(generation, {**self.values(), ApplicationState.REJOINED: str(generation)})
 
     def handle_persist_failure(self, event: GenerationNotPersisted) -> list[Effect]:
         """Schedule a retry of the failed write. Peers ignore this node until it starts the new generation."""
@@ -271,20 +262,13 @@ class LocalEndpoint:
         table.set_heartbeat(table.local, next_tick(self.heartbeat, elapsed_seconds, self.interval_ms / 1000))
 
     def tick(self) -> list[Published]:
-        """Advance the heartbeat, publish pending values, delete expired values and purge old tombstones."""
+        """Advance the heartbeat, publish pending values and purge old tombstones."""
         self._advance_heartbeat(self._state.now.monotonic - self._started_at)
         if self._has_stopped():
             return []
         published_effects = self._publish_pending()
-        if not any(value.deleted or value.expires_at_ms for value in self._state.table.local.values.values()):
-            return published_effects  # Nothing is deleted or expiring.
-        expired_keys = self._find_expired_keys()
-        version = self.next_version()
-        if version is None:
-            return published_effects
-        self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
-        if expired_keys:
-            self._state.publish(dict.fromkeys(expired_keys), version, {})
+        if self.next_version() is not None:
+            self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
         return published_effects
 
     def publish(self, event: Publish) -> list[Published]:
@@ -298,10 +282,8 @@ class LocalEndpoint:
             LifecycleError: If this generation has published its final status.
         """
         self._check_not_final()
-        # Peers count a value until it is deleted, so the request deletes the expired values whose space it may use.
-        deletions = dict.fromkeys(self._find_expired_keys())
-        check_values(event.values, self._collect_counted_values() | deletions, managed=False)
-        self._pending_requests.append(replace(event, values={**deletions, **event.values}))
+        check_values(event.values, self._collect_counted_values(), managed=False)
+        self._pending_requests.append(event)
         return self._publish_pending()
 
     def change_status(self, value: str, extra_values: Mapping[str, str | None]) -> list[Published]:
@@ -335,7 +317,7 @@ class LocalEndpoint:
         if version is None:
             self._advance_heartbeat()
             version = version_of(self.heartbeat, 0)
-        self._state.publish(values, version, {})
+        self._state.publish(values, version)
 
     def next_version(self) -> int | None:
         """Return the next version in the current tick, or None if the tick has no versions left."""
@@ -349,21 +331,11 @@ class LocalEndpoint:
         if not self._pending_requests or version is None:
             return []
         values: dict[str, str | None] = {}
-        expiries_ms: dict[str, int] = {}
         for event in self._pending_requests:
             values.update(event.values)
-            expiries_ms.update(dict.fromkeys(event.values, event.expires_at_ms))
-        self._state.publish(values, version, expiries_ms)
+        self._state.publish(values, version)
         pending_requests, self._pending_requests = self._pending_requests, []
         return [Published(event.ticket, version) for event in pending_requests]
-
-    def _find_expired_keys(self) -> list[str]:
-        """Return the keys whose latest value, published or pending, has expired but has not been deleted yet."""
-        states = self._state.table.local.values
-        expiries_ms = {key: value.expires_at_ms for key, value in states.items()}
-        for request in self._pending_requests:
-            expiries_ms.update(dict.fromkeys(request.values, request.expires_at_ms))
-        return sorted(key for key, expiry_ms in expiries_ms.items() if 0 < expiry_ms <= self._state.now.wall_ms)
 
     def _collect_counted_values(self) -> dict[str, str | None]:
         """Return all values that count toward the limits, including pending ones. None marks a deleted key."""
