@@ -12,7 +12,7 @@ import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import tzinfo
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
 from gossiper import limits
 from gossiper.config import GossipConfig
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from gossiper.explain.explanation import Explanation
 
 #: The number of consecutive unchanged polls after which the cluster view is settled (Cassandra's default).
+SETTLED_POLLS_MIN: Final = 3
 
 
 G = TypeVar("G", bound=GossiperBase)
@@ -453,12 +454,14 @@ class AsyncGossiper(GossiperBase):
         previous_view: list[tuple[str, Liveness]] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds):
-                await asyncio.sleep(self.config.interval_seconds)
-                current_view = [(view.endpoint, view.liveness) for view in self.members()]
-                # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
-                all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
-                stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
-                previous_view = current_view
+                while stable_polls < SETTLED_POLLS_MIN:
+                    await asyncio.sleep(self.config.interval_seconds)
+                    current_view = [(view.endpoint, view.liveness) for view in self.members()]
+                    # Cassandra ignores liveness here, so it may settle while all peers appear down (CASSANDRA-18543).
+                    all_confirmed = all(liveness is not Liveness.UNKNOWN for _, liveness in current_view)
+                    stable_polls = stable_polls + 1 if current_view == previous_view and all_confirmed else 0
+                    previous_view = current_view
+        return stable_polls >= SETTLED_POLLS_MIN
 
     @_in_protocol_loop
     async def publish(self, values: Mapping[str, str | None]) -> int:
