@@ -16,7 +16,6 @@ from gossiper import AsyncGossiper, GossipConfig, UserEvent
 from gossiper.admin import (
     _LIVENESS_TO_PROTO,
     DRAINED_MESSAGE,
-    GOSSIP_DISABLED_MESSAGE,
     LEFT_CLUSTER_MESSAGE,
     NOT_READY_MESSAGE,
     GossipAdmin,
@@ -243,17 +242,6 @@ def test_out_of_range_timeout_is_rejected(seconds: float) -> None:
     run_scenario(scenario)
 
 
-def test_disabling_and_enabling_gossip_is_idempotent() -> None:
-    async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, __: FakeApplication) -> None:
-        assert [(await call(admin, "DisableGossip")).changed for _ in range(2)] == [True, False]
-        assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, GOSSIP_DISABLED_MESSAGE)
-        responses = [await call(admin, "EnableGossip") for _ in range(2)]
-        assert [answer.changed for answer in responses] == [True, False]
-        assert responses[0].generation == nodes[0].generation
-
-    run_scenario(scenario)
-
-
 def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
     async def scenario(_: MemoryCluster, nodes: list[AsyncGossiper], admin: GossipAdmin, app: FakeApplication) -> None:
         drained = [(await call(admin, "Drain")).endpoint for _ in range(2)]
@@ -261,11 +249,10 @@ def test_a_drained_node_stays_drained_until_it_is_restarted() -> None:
         assert app.stop_reasons == ["draining"] * 2
         info = await call(admin, "GetNodeInfo")
         assert (info.serving, info.health_reason, info.gossip_active) == (False, "draining", False)
-        assert await call_and_get_error(admin, "EnableGossip") == (FAILED, DRAINED_MESSAGE)
         assert await call_and_get_error(admin, "Leave", timeout_seconds=3) == (FAILED, DRAINED_MESSAGE)
         assert await call_and_get_error(admin, "Broadcast", name="x") == (FAILED, DRAINED_MESSAGE)
         response = await call(admin, "Explain", endpoint=nodes[1].endpoint)
-        assert "nodetool enablegossip" in " ".join(response.text.split())
+        assert "Restart" in response.text
 
     run_scenario(scenario)
 

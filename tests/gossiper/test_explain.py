@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 from engine_cluster import Cluster
+from members import end_gossip
 
 from gossiper.core.detection.monitors import UNKNOWN_INTERVALS
 from gossiper.core.detection.opinions import build_opinion
@@ -506,7 +507,7 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
         assert (await first.explain("10.9.9.9")).reason is Reason.UNKNOWN_ENDPOINT
         with pytest.raises(ValueError, match="host"):
             await first.explain("a b")
-        await first.disable_gossip()
+        await end_gossip(first)
         assert (await first.explain(second.endpoint)).live_probe == ProbeResult(succeeded=True), (
             "probing must still work"
         )
@@ -522,20 +523,11 @@ def test_disabled_gossip_is_distinguished_from_a_shutdown(
     async def scenario() -> None:
         first, second = [await memory_cluster.start_node(failure_detection="monitors") for _ in range(2)]
         await memory_cluster.converged()
-        await second.disable_gossip()
+        await end_gossip(second)
         await asyncio.sleep(16)
         explanation = await first.explain(second.endpoint)
         assert explanation.reason is Reason.GOSSIP_DISABLED
-        assert "nodetool enablegossip" in get_verdict(explanation)
-        await second.enable_gossip()
-        await asyncio.sleep(2)
-        own_explanation = await second.explain(first.endpoint)
-        assert own_explanation.liveness is Liveness.ALIVE
-        assert own_explanation.health is not None
-        assert own_explanation.health.paused_seconds is None
-        assert "paused" not in format_explanation(own_explanation)
-        assert second.metrics.value("gossiper_local_pauses_total") == 0
-        assert (await first.explain(second.endpoint)).liveness is Liveness.ALIVE
+        assert "drained" in get_verdict(explanation)
 
     run_virtual(scenario())
 

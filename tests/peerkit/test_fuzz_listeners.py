@@ -53,7 +53,7 @@ SERVICES: Final = {
     ),
 }
 #: The methods that are not fuzzed, because they would stop the node or its gossip.
-EXCLUDED_METHODS: Final = {"Leave", "Drain", "DisableGossip"}
+EXCLUDED_METHODS: Final = {"Leave", "Drain"}
 NUMBERS: Final = (
     0,
     1,

@@ -14,7 +14,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from gossiper import DeliveryError, GossipError
+from gossiper import GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
@@ -102,12 +102,6 @@ async def heal(world: World, core: list[Machine]) -> None:
 async def _revive(world: World, machine: Machine) -> None:
     clear_disk_full_fault(machine)
     await world.revive(machine)
-    gossiper = machine.member
-    if gossiper is not None and not gossiper.info().gossip_active:
-        try:
-            await gossiper.enable_gossip()
-        except GossipError as error:
-            world.log(f"{machine.endpoint} cannot enable gossip: {error}")
 
 
 # -- network faults ----------------------------------------------------------------------------------------------------
@@ -263,11 +257,10 @@ def _publish(world: World, machine: Machine, rng: Random) -> None:
     is_deletion = rng.random() < 0.4
     keys = rng.sample(KEYS, rng.randint(1, 3))
     values = {key: None if is_deletion else rng.randbytes(rng.choice([0, 6, 90])).hex() for key in keys}
-    ttl_seconds = None if is_deletion or rng.random() < 0.9 else rng.uniform(1.0, 60.0)
 
     async def set_values() -> None:
         try:
-            await gossiper.publish(values, ttl_seconds=ttl_seconds)
+            await gossiper.publish(values)
         except GossipError as error:
             if machine.member is gossiper and gossiper.info().gossip_active and machine not in world.retired:
                 world.report(Violation("publish_rejected", f"{machine.endpoint}: {error}"))
@@ -283,20 +276,6 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     state = observer.engine.state
     state.purge_tombstones(state.table.local.states_version)
     observer.record_local()
-
-
-async def disable(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
-    """Disable gossip while the process keeps running, and enable it again later."""
-    gossiper, process = machine.member, machine.process
-    if gossiper is None or process is None:
-        return
-    try:
-        with suppress(DeliveryError):
-            await process.run(gossiper.disable_gossip())
-        await world.hold_fault(seconds)
-        await process.run(gossiper.enable_gossip())
-    except (GossipError, KilledError) as error:
-        world.log(f"{machine.endpoint}: {error}")
 
 
 async def join(world: World, _machine: Machine, _rng: Random, _seconds: float) -> None:
@@ -387,6 +366,6 @@ FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
-        *(publish, purge, disable, join, leave, remove, replace),
+        *(publish, purge, join, leave, remove, replace),
     )
 }

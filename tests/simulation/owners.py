@@ -34,7 +34,7 @@ class Generation:
     process: Process | None = field(default_factory=get_current_process)
     """The process that runs this generation."""
     has_ended: bool = False
-    """Whether the process has disabled gossip or moved on to another generation."""
+    """Whether the process has ended gossip or moved on to another generation."""
     has_spread: bool = False
     """Whether another node has ever held this generation."""
 

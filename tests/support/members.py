@@ -158,6 +158,12 @@ class Members(MemoryCluster):
             member._runner.dispatch(event)
         self.network.resume(member.endpoint)
 
+    async def renew_generation(self, member: AsyncGossiper) -> None:
+        """Make a running member start a new generation, as it does to refute a false claim about itself."""
+        generation = member.generation
+        member._runner.engine.state.needs_new_generation = True
+        await self.wait_until(lambda: member.generation > generation)
+
     # -- views --------------------------------------------------------------------------------------------------------
 
     def get_labels(self, observer: AsyncGossiper, subject: Subject) -> set[str]:
@@ -221,6 +227,11 @@ class Members(MemoryCluster):
             check_order(events, member.endpoint)
             assert member.metrics.value("gossiper_internal_errors_total") == 0
         assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+async def end_gossip(member: AsyncGossiper) -> None:
+    """End the gossip of an in-memory member that keeps running, as the last step of ``nodetool drain`` does."""
+    await member._runner.end_gossip()
 
 
 def _get_endpoint(subject: Subject) -> str:

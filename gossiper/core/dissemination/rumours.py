@@ -540,7 +540,7 @@ class RumourQueue:
             losses.append("the published values")
         self._entries.clear()
         self._unacknowledged.clear()
-        self.due, self._is_closing, self._published_version = math.inf, False, (0, 0)
+        self.due = math.inf
         return losses
 
 

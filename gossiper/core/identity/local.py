@@ -267,8 +267,7 @@ class LocalEndpoint:
         if self._has_stopped():
             return []
         published_effects = self._publish_pending()
-        if self.next_version() is not None:
-            self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
+        self._state.purge_tombstones(version_of(max(0, self.heartbeat - TOMBSTONE_TICKS), 0))
         return published_effects
 
     def publish(self, event: Publish) -> list[Published]:

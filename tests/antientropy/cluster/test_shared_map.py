@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from members import end_gossip
 
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
@@ -154,10 +155,10 @@ async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None
 
 
 @in_cluster
-async def test_map_is_fetched_from_a_member_whose_gossip_is_disabled(maps: Maps) -> None:
+async def test_map_is_fetched_from_a_member_whose_gossip_has_ended(maps: Maps) -> None:
     await (await maps.open(1)).set("key", 1)
     await asyncio.sleep(5)
-    await maps.members[1].disable_gossip()
+    await end_gossip(maps.members[1])
     assert await maps.open(2) == {"key": 1}
 
 

@@ -147,17 +147,6 @@ def test_left_status_is_last_version_of_generation() -> None:
     assert cluster.get_view(A) == cluster.get_view(B)
 
 
-def test_value_expiring_after_leave_adds_no_version() -> None:
-    cluster = make_converged_cluster(3)
-    cluster.dispatch(C, Publish({"lease": "held"}, 1, round((cluster.now.wall + 3) * 1000)))
-    cluster.dispatch(C, LeaveRequested())
-    before = get_local_values(cluster, C)
-    cluster.run(10)
-    assert get_local_values(cluster, C) == before
-    assert "lease" not in cluster.get_view(A)[C][2], "the expired value should still be hidden"
-    assert cluster.get_view(A) == cluster.get_view(B)
-
-
 # -- replacement ------------------------------------------------------------------------------------------------------
 
 

@@ -112,17 +112,3 @@ def test_joining_node_is_reachable_until_its_conviction_stands() -> None:
     node.table.set_verdict(node.table.local, 2)
     assert node.lifecycle.is_reachable
     assert (node.wait_for(Phase.MEMBER), node.lifecycle.is_reachable) == (math.inf, False)
-
-
-@pytest.mark.parametrize(("peer", "seconds"), [("none", 0), ("down", 20), ("alive", math.inf)])
-def test_resumed_node_needs_a_new_exchange_if_it_has_peers(peer: str, seconds: float) -> None:
-    node = Node()
-    node.local.record_probe(GENERATION)
-    node.lifecycle.start(0.0)
-    node.lifecycle.record_exchange(is_complete=True)
-    if peer != "none":
-        node.add_member(A)
-    if peer == "down":
-        node.mark_down(A)
-    node.lifecycle.resume()
-    assert node.wait_for(Phase.MEMBER) == seconds

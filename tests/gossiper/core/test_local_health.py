@@ -57,11 +57,11 @@ def test_score_is_bounded_and_falls_by_one_per_healthy_round() -> None:
         assert (health.score, health.is_overloaded) == (score, score >= 3)
 
 
-def test_pauses_and_disabled_gossip_do_not_count_as_running_time() -> None:
+def test_pauses_do_not_count_as_running_time() -> None:
     health = LocalHealth(1.0)
     health.record_delay(10, 14)
-    health.record_gossip_disabled(20, 25)
-    assert (health.resumed_at, health.paused_seconds) == (25, 0)
+    health.record_delay(20, 25)
+    assert (health.resumed_at, health.paused_seconds) == (25, 5)
     assert [health.measure_seconds(since, 30) for since in (1, 12, 16, 22, 25, 27)] == [20, 11, 9, 5, 5, 3]
 
 

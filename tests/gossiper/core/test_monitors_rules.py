@@ -23,7 +23,6 @@ from gossiper.core.detection.relays import REQUESTS_IN_FLIGHT_MAX, SCOUTS_MAX
 from gossiper.core.effects import (
     Disconnect,
     Effect,
-    EnableRequested,
     Notify,
     OpenWatch,
     SendFailed,
@@ -408,16 +407,13 @@ def test_unknown_peer_cannot_confirm_a_pending_conviction() -> None:
     assert node.get_liveness(node.other) is ALIVE
 
 
-def test_pending_conviction_is_verified_after_gossip_resumes() -> None:
+def test_pending_conviction_is_not_verified_after_a_shutdown() -> None:
     node = Watcher()
     node.silent.add(node.other)
     node.send_verdict(node.other, 2)
     node.handle(ShutdownRequested())
     node.run(10)
     assert not node.list_sends(EchoRequest)
-    node.handle(EnableRequested(GENERATION + 2))
-    node.run(10)
-    assert node.get_liveness(node.other) is DOWN
 
 
 # -- invariant 4: a relay that has succeeded is asked again ------------------------------------------------------------

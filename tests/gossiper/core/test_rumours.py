@@ -1,4 +1,4 @@
-"""Tests for changes that are pushed to other members immediately, and for values that expire."""
+"""Tests for changes that are pushed to other members immediately, and for their tombstones."""
 
 from __future__ import annotations
 
@@ -8,12 +8,9 @@ from engine_cluster import Cluster, make_converged_cluster
 from gossiper.core.effects import (
     HealthChangeRequested,
     Publish,
-    RoundDue,
     StatusChangeRequested,
 )
-from gossiper.core.events import StateChanged
 from gossiper.core.identity.local import TOMBSTONE_TICKS
-from gossiper.errors import PublishError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))
 
@@ -72,22 +69,9 @@ def test_pushes_stay_within_budget() -> None:
 # -- publishing -------------------------------------------------------------------------------------------------------
 
 
-def test_values_expire_even_if_owner_is_dead() -> None:
-    cluster = make_converged_cluster(3)
-    expires_at_ms = round((cluster.now.wall + 20) * 1000)
-    cluster.dispatch(C, Publish({"lease": "mine"}, 1, expires_at_ms))
-    cluster.run(5)
-    assert cluster.get_view(A)[C][2]["lease"] == "mine"
-    del cluster.engines[C]
-    cluster.run(20)
-    assert "lease" not in cluster.get_view(A)[C][2]
-    changes = [event for event in cluster.events[A] if "lease" in getattr(event, "keys", ())]
-    assert len(changes) == 2, "expected one event for the publication and one for the expiry"
-
-
-def test_owner_deletes_expired_values_and_purges_old_tombstones() -> None:
+def test_owner_purges_old_tombstones() -> None:
     cluster = make_converged_cluster(2)
-    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
+    cluster.dispatch(B, Publish({"lease": None}, 1))
     cluster.run(8)
     assert cluster.engines[B].state.table.local.values["lease"].deleted
     cluster.time += TOMBSTONE_TICKS + 10
@@ -101,58 +85,3 @@ def test_owner_deletes_expired_values_and_purges_old_tombstones() -> None:
     cluster.add(D)
     cluster.run(5)
     assert cluster.get_view(D)[B][2]["other"] == "x"
-
-
-@pytest.mark.parametrize("observer", [A, B])
-def test_expiry_is_reported_once_with_previous_value(observer: str) -> None:
-    """Each node reports the expiry once, including A, which receives the owner's deletion before its next round."""
-    cluster = make_converged_cluster(2)
-    expires_at_ms = round((cluster.now.wall + 5) * 1000)
-    cluster.dispatch(B, Publish({"lease": "mine"}, 1, expires_at_ms))
-    cluster.dispatch(B, Publish({"other": "x"}, 2, expires_at_ms))
-    cluster.run(1)
-    cluster.events[observer].clear()
-    cluster.advance_time(6)
-    cluster.dispatch(B, RoundDue())
-    cluster.run(5)
-    (change,) = [event for event in cluster.events[observer] if isinstance(event, StateChanged)]
-    assert change.keys == ("lease", "other")
-    assert (change.old.get("lease"), change.new.get("lease")) == ("mine", None)
-
-
-def test_change_event_includes_keys_expired_since_last_round() -> None:
-    cluster = make_converged_cluster(2)
-    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round((cluster.now.wall + 5) * 1000)))
-    cluster.run(4)
-    cluster.events[A].clear()
-    cluster.advance_time(1.5)
-    cluster.dispatch(B, Publish({"other": "x"}, 2))
-    cluster.run(3)
-    changed_keys = [event.keys for event in cluster.events[A] if isinstance(event, StateChanged)]
-    assert changed_keys == [("lease", "other")]
-
-
-def test_expiry_just_after_round_is_reported_once() -> None:
-    cluster = make_converged_cluster(2)
-    cluster.dispatch(B, Publish({"lease": "mine"}, 1, round(cluster.now.wall * 1000) + 5000))
-    cluster.run(1)
-    del cluster.engines[B]
-    cluster.events[A].clear()
-    cluster.advance_time(3.9996)
-    cluster.dispatch(A, RoundDue())
-    cluster.run(3)
-    assert len([event for event in cluster.events[A] if isinstance(event, StateChanged)]) == 1
-
-
-def test_pending_publishes_keep_separate_expiries() -> None:
-    cluster = make_converged_cluster(1)
-    for n in range(16):
-        cluster.dispatch(A, Publish({"a": str(n)}, n))
-    cluster.dispatch(A, Publish({"b": "1"}, 20, round((cluster.now.wall + 50) * 1000)))
-    cluster.dispatch(A, Publish({"c": "1"}, 21))
-    cluster.run(1)
-    states = cluster.engines[A].state.table.local.values
-    assert states["b"].expires_at_ms
-    assert not states["c"].expires_at_ms
-    with pytest.raises(PublishError):
-        cluster.dispatch(A, Publish({"HEALTH": "x"}, 22))

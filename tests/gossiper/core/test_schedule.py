@@ -239,10 +239,10 @@ def test_late_timers_raise_the_score_once_per_round_and_punctual_rounds_lower_it
     assert scores == [*range(HEALTH_SCORE_MAX, -1, -1), 0]
 
 
-def test_pauses_and_disabled_gossip_do_not_count_as_running_time() -> None:
+def test_pauses_do_not_count_as_running_time() -> None:
     health = LocalHealth(1.0)
     assert health.record_delay(4.0, 9.0)
-    health.record_gossip_disabled(10.0, 12.0)
+    assert health.record_delay(10.0, 12.0)
     assert [health.measure_seconds(since, 13.0) for since in (3.0, 6.0, 9.5, 12.5)] == [3.0, 2.0, 1.5, 0.5]
     assert health.score == 2
 

@@ -62,7 +62,7 @@ class Owner:
 
     def publish(self, values: dict[str, str | None]) -> None:
         version = version_of(self.tick(), 0)
-        self.state.publish(values, version, {})
+        self.state.publish(values, version)
         self.snapshots[self.generation, version] = dict(self.state.table.local.values)
 
     def tick(self) -> int:

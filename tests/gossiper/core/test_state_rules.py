@@ -208,9 +208,9 @@ def test_only_a_newer_reset_drops_omitted_keys(node: StateDriver, fields: dict[s
 
 
 def test_the_owner_purges_only_tombstones_up_to_the_given_version(node: StateDriver) -> None:
-    node.state.publish({"live": "x", "a": None}, 10, {"a": 5})
-    node.state.publish({"b": None}, 20, {})
-    node.state.publish({"c": None}, 30, {})
+    node.state.publish({"live": "x", "a": None}, 10)
+    node.state.publish({"b": None}, 20)
+    node.state.publish({"c": None}, 30)
     assert dict(node.export(LOCAL).values)["a"] == build_tombstone(10)
     for limit, gc_version, keys in [(9, 0, "a b c"), (20, 20, "c"), (15, 20, "c"), (29, 20, "c"), (99, 30, "")]:
         node.state.purge_tombstones(limit)
@@ -218,36 +218,14 @@ def test_the_owner_purges_only_tombstones_up_to_the_given_version(node: StateDri
         assert (state.gc_version, set(dict(state.values))) == (gc_version, {"live", *keys.split()})
 
 
-def test_an_expired_value_is_reported_once(node: StateDriver) -> None:
-    value = VersionedValue(10, "x", expires_at_ms=START.wall_ms + 2000)
-    node.state.publish({"lease": "x", "key": "y"}, 10, {"lease": value.expires_at_ms})
-    old = node.view(LOCAL)
-    assert old._versioned == {"lease": value, "key": VersionedValue(10, "y")}
-    assert node.drain_event_types() == [StateChanged]
-    for is_due in (False, True, False):
-        node.advance(1)
-        node.state.remove_expired()
-        assert node.table.drain_events() == [StateChanged(LOCAL, old, node.view(LOCAL), ("lease",))] * is_due
-
-
-def test_values_that_expire_a_millisecond_apart_are_each_reported_once() -> None:
-    node = StateDriver()
-    node.state.publish({"a": "x", "b": "x"}, 10, {"a": START.wall_ms + 1000, "b": START.wall_ms + 1001})
-    node.table.drain_events()
-    for key in "ab":
-        node.advance(1)
-        node.state.remove_expired()
-        assert [event.keys for event in node.table.drain_events() if isinstance(event, StateChanged)] == [(key,)]
-
-
 # -- the local node ----------------------------------------------------------------------------------------------------
 
 
 def test_local_versions_and_generations_must_increase(node: StateDriver) -> None:
-    node.state.publish({"key": "x"}, 10, {})
+    node.state.publish({"key": "x"}, 10)
     for step in (0, -1):
         with pytest.raises(ValueError, match="version"):
-            node.state.publish({"key": "y"}, 10 + step, {})
+            node.state.publish({"key": "y"}, 10 + step)
         with pytest.raises(ValueError, match="generation"):
             node.state.start_generation(GENERATION + step)
     assert node.view(LOCAL).get("key") == "x"
@@ -255,7 +233,7 @@ def test_local_versions_and_generations_must_increase(node: StateDriver) -> None
 
 def test_a_new_local_generation_starts_empty(node: StateDriver) -> None:
     peer = node.add_member()
-    node.state.publish({"key": "x", "deleted": None}, 10, {})
+    node.state.publish({"key": "x", "deleted": None}, 10)
     node.state.purge_tombstones(10)
     node.state.record_peer_knowledge(peer, GENERATION, 10)
     node.state.start_generation(GENERATION + 2)
@@ -277,7 +255,7 @@ def test_a_new_local_generation_starts_empty(node: StateDriver) -> None:
     ],
 )
 def test_peers_cannot_change_the_local_state(node: StateDriver, fields: dict[str, Any], must_refute: bool) -> None:
-    node.state.publish({"key": "x"}, 10, {})
+    node.state.publish({"key": "x"}, 10)
     before = node.export(LOCAL)
     claim = replace(before, **fields)
     assert node.state.apply([claim], A) == 0
@@ -290,7 +268,7 @@ def test_peers_cannot_change_the_local_state(node: StateDriver, fields: dict[str
 
 def test_the_version_that_a_peer_acknowledged_only_increases(node: StateDriver) -> None:
     peer = node.add_member()
-    node.state.publish({"key": "x"}, 10, {})
+    node.state.publish({"key": "x"}, 10)
     for sender, generation, version in [
         (peer, GENERATION, 8),
         (peer, GENERATION, 5),
@@ -535,7 +513,7 @@ def test_a_displaced_member_is_dropped_for_good_only_if_the_owner_runs(node: Sta
 
 @pytest.mark.parametrize("step", [-2, 2])
 def test_the_local_node_loses_its_host_id_only_to_a_newer_live_node(node: StateDriver, step: int) -> None:
-    node.state.publish({"HOST_ID": "id"}, 10, {})
+    node.state.publish({"HOST_ID": "id"}, 10)
     node.apply(A, {"HOST_ID": "id"}, generation=GENERATION + step)
     assert (node.state.hosts.winner, A in node.table) == (None, step > 0)
     if step > 0:
@@ -584,8 +562,8 @@ def test_a_member_replaces_only_a_down_node_up_to_the_named_generation(
 
 def test_the_local_node_replaces_a_node_without_waiting_for_a_conviction(node: StateDriver) -> None:
     node.add_member(A, HOST_ID="a")
-    node.state.publish({"STATUS": "NORMAL", "HOST_ID": "me"}, 10, {})
-    node.state.publish({"REPLACES": f"me,{GENERATION};a,{GENERATION}"}, 20, {})
+    node.state.publish({"STATUS": "NORMAL", "HOST_ID": "me"}, 10)
+    node.state.publish({"REPLACES": f"me,{GENERATION};a,{GENERATION}"}, 20)
     assert (A in node.table, LOCAL in node.table) == (False, True)
 
 
@@ -646,7 +624,7 @@ def assert_forgotten_after(node: StateDriver, seconds: float) -> None:
 
 
 def test_a_departed_generation_expires_and_never_returns(node: StateDriver) -> None:
-    node.state.publish({"STATUS": LEFT}, 10, {})
+    node.state.publish({"STATUS": LEFT}, 10)
     node.add_member()
     node.apply(A, {"STATUS": LEFT}, 20)
     old = node.view()

@@ -17,7 +17,6 @@ from gossiper.core.table import EndpointTable
 from gossiper.core.versions import Now
 
 DAY = 86_400
-EXPIRING_VALUES = {"a": VersionedValue(1, "1"), "b": VersionedValue(2, "2", expires_at_ms=START.wall_ms)}
 
 
 def create_table(*, has_verdicts: bool = True) -> tuple[EndpointTable, Member]:
@@ -68,10 +67,10 @@ def test_buckets_partition_the_members_by_the_hash_of_their_endpoints(count: int
 def test_removed_member_leaves_nothing_behind(has_changed: bool) -> None:
     table, member = create_table()
     if has_changed:
-        table.set_values(member, EXPIRING_VALUES, 2, 0)
+        table.set_values(member, {"a": VersionedValue(2, "1")}, 2, 0)
         table.set_verdict(member, 1)
     table.remove(member)
-    assert list(table) == list(table.expiring) == table.drain_verdicts() == table.list_gossiped(ALL_BUCKETS) == []
+    assert list(table) == table.drain_verdicts() == table.list_gossiped(ALL_BUCKETS) == []
     assert table.checksum == 0
 
 
@@ -89,15 +88,6 @@ def test_readmission_keeps_the_time_of_the_conviction() -> None:
     table.set_verdict(member, 2, 50)
     table.set_verdict(member, 3)
     assert member.convicted_seconds == 50
-
-
-def test_member_is_expiring_while_any_value_has_an_expiry_time() -> None:
-    table, member = create_table()
-    table.set_values(member, EXPIRING_VALUES, 2, 0)
-    assert (list(table.expiring), member.notified_ms) == ([member], START.wall_ms)
-    assert table.get_view(member).get("b") is None
-    table.set_values(member, {}, 3, 0)
-    assert not table.expiring
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,6 @@ KINDS = {
     **dict.fromkeys(("serving", "alive", "force", "cut"), FLAG),
     **dict.fromkeys(("timeout_seconds", "within_seconds", "interval_seconds"), SECONDS),
     **dict.fromkeys(("function", "callback", "register"), FUNCTION),
-    "ttl_seconds": Kind(1, NOT_NUMBERS, (math.nan, 0, -1, math.inf, 10**400)),
     "reason": Kind("x", NOT_TEXT),
     "cron": Kind("* * * * *", NOT_TEXT, (SURROGATE, "", "a b c d e")),
     "timezone": Kind("UTC", NOT_TEXT, (SURROGATE, "", "../x", "Europe")),

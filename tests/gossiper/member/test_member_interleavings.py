@@ -11,12 +11,18 @@ from unittest.mock import patch
 from interleaving import interleave
 from members import Members, cluster_of
 
-from gossiper import Event, GossipConfig, Gossiper, LeaderChanged
+from gossiper import AsyncGossiper, Event, GossipConfig, Gossiper, LeaderChanged
 from gossiper.core.messages import Heartbeat, WatchRequest
 from gossiper.errors import TransportError
 from gossiper.member.jobs import ThreadJobs
 from gossiper.member.persistence import MemberFiles
 from gossiper.transport.memory import MemoryTransport
+
+
+def cancel_stream(watcher: AsyncGossiper) -> None:
+    """Cancel the heartbeat stream of ``watcher``, which opens another in its next round."""
+    (effect,) = watcher._runner.engine.detection.stop()
+    watcher._runner._apply_effect(effect)
 
 
 @cluster_of(0)
@@ -39,8 +45,7 @@ async def test_late_failure_of_a_cancelled_stream_does_not_affect_its_successor(
     with patch.object(MemoryTransport, "watch", fail_late):
         peer = await cluster.start_node()
         await cluster.wait_until(lambda: peer.endpoint in streams)
-        await watcher.disable_gossip()
-        await watcher.enable_gossip()
+        cancel_stream(watcher)
         await cluster.wait_until(lambda: streams.count(peer.endpoint) == 2)
         may_fail.set()
         await asyncio.sleep(3)
@@ -69,8 +74,7 @@ async def test_late_heartbeats_of_a_cancelled_stream_do_not_keep_a_dead_member_a
     with patch.object(MemoryTransport, "watch", record):
         peer = await cluster.start_node()
         await cluster.wait_until(lambda: bool(deliveries))
-    await watcher.disable_gossip()
-    await watcher.enable_gossip()
+    cancel_stream(watcher)
     await cluster.converged()
     cluster.split([watcher], [peer])
     for _ in range(60):

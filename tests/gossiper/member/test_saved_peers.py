@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from engine_cluster import WALL, Cluster
+from members import Members, cluster_of
 from starting_node import StartingNode, fetch_ack
 
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS
@@ -145,6 +146,18 @@ def test_saved_peer_expires_while_the_node_runs() -> None:
     cluster.time += 20
     cluster.dispatch(A, RoundDue())
     assert get_saved_endpoints(send_syn(cluster, make_startup_syn())) == []
+
+
+@cluster_of(2)
+async def test_restarts_do_not_postpone_the_expiry_of_a_saved_peer(cluster: Members) -> None:
+    node, peer = cluster.nodes
+    await cluster.crash(peer)
+    # The file records the time to the hour.
+    for seconds, expected in [(GONE_EXPIRE_SECONDS - 7200, [peer.endpoint]), (2 * 7200, [])]:
+        await cluster.stop(node)
+        cluster.clocks[node.endpoint].jump_wall(seconds)
+        node = await cluster.restart(node)
+        assert [saved.endpoint for saved in node._runner.engine.state.saved_peers.all()] == expected
 
 
 def test_saved_peer_is_dropped_when_its_host_id_appears_at_another_address() -> None:

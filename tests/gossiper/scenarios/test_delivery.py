@@ -5,17 +5,23 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from collections.abc import Awaitable, Callable
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from members import Members, cluster_of
+from members import Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, Gossiper, UserEvent
 from gossiper.core.application_states import format_health
 from gossiper.limits import HEALTH_REASON_BYTES_MAX
 
-ENDINGS = pytest.mark.parametrize("ending", ["stop", "leave", "disable_gossip"])
+END_BY_NAME: dict[str, Callable[[AsyncGossiper], Awaitable[object]]] = {
+    "stop": AsyncGossiper.stop,
+    "leave": AsyncGossiper.leave,
+    "drain": end_gossip,
+}
+ENDINGS = pytest.mark.parametrize("ending", END_BY_NAME)
 SCRIPT = "10.0.1.1:7000"
 
 
@@ -43,7 +49,7 @@ async def test_last_broadcasts_and_values_arrive(cluster: Members, ending: str, 
     await script.publish({"result": "done"})
     for name in "abc":
         await script.broadcast(name)
-    await getattr(script, ending)()
+    await END_BY_NAME[ending](script)
     await script.abort()
     await asyncio.sleep(0.5)
     for node in nodes:
@@ -129,7 +135,7 @@ async def test_unacknowledged_item_raises_once(cluster: Members, ending: str, ac
     cluster.split([script], nodes)
     await (script.broadcast("a") if action == "broadcast" else script.publish({"result": "done"}))
     with pytest.raises(DeliveryError, match=action):
-        await (script.leave(timeout_seconds=1) if ending == "leave" else getattr(script, ending)())
+        await (script.leave(timeout_seconds=1) if ending == "leave" else END_BY_NAME[ending](script))
     assert not script.info().gossip_active
     await script.stop()
 

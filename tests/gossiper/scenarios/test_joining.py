@@ -124,8 +124,6 @@ async def test_new_node_never_considers_dead_member_alive(cluster: Members) -> N
 async def test_node_becomes_member_when_application_sets_normal_status(cluster: Members) -> None:
     joining_node = await cluster.start_node(initial_status="BOOT")
     await cluster.wait_for_view(joining_node, "alive", "BOOT")
-    with pytest.raises(LifecycleError, match="BOOT"):
-        await joining_node.disable_gossip()
     joining_node.set_status("NORMAL")
     await cluster.wait_for_view(joining_node, "alive", "NORMAL")
     with pytest.raises(LifecycleError):
@@ -185,8 +183,7 @@ async def test_reply_to_earlier_generation_is_ignored(cluster: Members) -> None:
     await asyncio.sleep(5)
     await a.publish({"n": "1"})
     await asyncio.sleep(5)
-    await b.disable_gossip()
-    await b.enable_gossip()
+    await cluster.renew_generation(b)
     await asyncio.sleep(30)
     await cluster.heal()
     await cluster.assert_stays_converged()

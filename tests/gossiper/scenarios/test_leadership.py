@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from members import DROP_FAULT, Members, cluster_of
+from members import DROP_FAULT, Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, Leader, LeaderChanged
 from gossiper.core.roles import parse_claims
@@ -124,10 +124,11 @@ async def test_leader_resigns_when_it_is_no_longer_eligible(cluster: Members) ->
     assert len({first, second, third}) == 3
     first.set_health(serving=True)
     await assert_leader_stays(cluster, third, token, 5)
-    await third.disable_gossip()
+    await end_gossip(third)
     assert third.leader(ROLE) is None
     _, token = await elect(cluster)
-    await third.enable_gossip()
+    await cluster.stop(third)
+    await cluster.restart(third)
     await assert_leader_stays(cluster, first, token, 15)
 
 

@@ -32,8 +32,7 @@ async def test_leave_reports_informed_peers(cluster: Members) -> None:
     a, b, c = cluster.nodes
     report = await c.leave(timeout_seconds=5)
     assert (sorted(report.informed_peers), report.uninformed_peers) == ([a.endpoint, b.endpoint], ())
-    with pytest.raises(LifecycleError, match="LEFT"):
-        await c.enable_gossip()
+    assert not c.info().gossip_active
     with pytest.raises(NotRunningError):
         await c.leave()
     await cluster.stop(c)

@@ -153,42 +153,6 @@ async def test_abort_sends_nothing_and_writes_nothing(cluster: Members, is_stopp
     await cluster.wait_for_view(b, "down", by=[a])
 
 
-@cluster_of(2)
-async def test_stopping_member_cannot_enable_gossip(cluster: Members) -> None:
-    a, b = cluster.nodes
-    cluster.network.hang(a.endpoint)
-    stop_task = asyncio.create_task(b.stop())
-    await asyncio.sleep(0.1)
-    with pytest.raises(NotRunningError):
-        await b.enable_gossip()
-    cluster.network.resume(a.endpoint)
-    await stop_task
-
-
-@cluster_of(1, thread_seconds=0.1)
-async def test_enable_gossip_fails_if_member_stops_concurrently(cluster: Members) -> None:
-    (member,) = cluster.nodes
-    await member.disable_gossip()
-    enable_task = asyncio.create_task(member.enable_gossip())
-    await asyncio.sleep(0.05)
-    await member.stop()
-    with pytest.raises(NotRunningError):
-        await enable_task
-
-
-@cluster_of(1, thread_seconds=0.1)
-async def test_gossip_can_be_enabled_after_a_call_that_was_cancelled_while_it_saved_the_generation(
-    cluster: Members,
-) -> None:
-    (member,) = cluster.nodes
-    await member.disable_gossip()
-    enable_task = asyncio.create_task(member.enable_gossip())
-    await asyncio.sleep(0.15)
-    enable_task.cancel()
-    await member.enable_gossip()
-    assert member.info().gossip_active
-
-
 @cluster_of(0)
 async def test_data_directory_is_unlocked_when_transport_fails_to_stop(
     cluster: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 import pytest
-from members import Members, cluster_of
+from members import Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, PublishError
 from gossiper.core.application_states import MANAGED_KEYS
@@ -78,7 +78,7 @@ async def test_member_at_every_limit_still_leads_and_drains(cluster: Members) ->
     await cluster.start_node()
     await cluster.converged()
     owner.set_health(serving=False, reason="draining")
-    await owner.disable_gossip()
+    await end_gossip(owner)
     await cluster.wait_for_view(owner, "shutdown")
     assert get_values(reader, owner, "HEALTH") == {"HEALTH": "not_serving,draining"}
     assert_nothing_was_rejected(cluster)
@@ -124,20 +124,16 @@ async def test_newcomer_joins_members_with_full_metadata(cluster: Members, bytes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ttl_seconds", [None, 2.0])
 @cluster_of(3)
-async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition(
-    cluster: Members, ttl_seconds: float | None
-) -> None:
+async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition(cluster: Members) -> None:
     worker, near, far = cluster.nodes
     await worker.publish({"job.old": "running", "job.kept": "running"})
     await cluster.converged()
     cluster.split([worker, near], [far])
     await worker.publish({"job.old": None})
     for job in range(300):
-        await worker.publish({f"job.{job}": "running"}, ttl_seconds=ttl_seconds)
-        if ttl_seconds is None:
-            await worker.publish({f"job.{job}": None})
+        await worker.publish({f"job.{job}": "running"})
+        await worker.publish({f"job.{job}": None})
     await asyncio.sleep(5)
     assert get_values(near, worker, "job") == {"job.kept": "running"}
     assert "job.old" in get_values(far, worker, "job")
@@ -147,19 +143,4 @@ async def test_one_key_per_job_works_without_end_and_no_key_survives_a_partition
     await cluster.assert_stays_converged()
     for observer in (near, far):
         assert get_values(observer, worker, "job") == {"job.kept": "running"}
-    assert_nothing_was_rejected(cluster)
-
-
-@cluster_of(2)
-async def test_expired_value_frees_its_space_before_the_next_round(cluster: Members) -> None:
-    owner, observer = cluster.nodes
-    value = "x" * (METADATA_BYTES_MAX * 2 // 3)
-    for number in range(3):
-        await owner.publish({f"big.{number}": value}, ttl_seconds=0.01)
-        with pytest.raises(PublishError, match="large"):
-            await owner.publish({"big.kept": value})
-        await asyncio.sleep(0.02)
-    await owner.publish({"big.kept": value})
-    await cluster.converged()
-    assert get_values(observer, owner, "big") == {"big.kept": value}
     assert_nothing_was_rejected(cluster)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from members import Members, cluster_of
+from members import Members, cluster_of, end_gossip
 
 from gossiper import EndpointView
 from gossiper.core.effects import Publish
@@ -40,7 +40,7 @@ async def test_filters_follow_published_state(cluster: Members) -> None:
     await cluster.converged()
     assert a.leader("scheduler") is None
     assert a.owner("x", where={"role": "scheduler"}) is not None
-    await b.disable_gossip()
+    await end_gossip(b)
     assert b.owners("x", 3) == ()
 
 

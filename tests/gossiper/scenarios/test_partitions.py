@@ -22,8 +22,8 @@ async def test_both_sides_converge_after_partition(cluster: Members) -> None:
         await cluster.wait_for_view(node, "down", by=others)
     await a.publish({"color": None, "size": "2"})
     await c.publish({"side": "right"})
-    await b.disable_gossip()
-    await b.enable_gossip()
+    await cluster.stop(b)
+    b = await cluster.restart(b)
     await cluster.converged(a, b)
     await cluster.heal()
     for observer in cluster.nodes:

@@ -7,7 +7,7 @@ import gc
 from collections.abc import Iterable
 
 import pytest
-from members import Members, cluster_of
+from members import Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, Event, EventsMissed, LifecycleError, NotRunningError, PublishError, StateChanged
 from gossiper.limits import EVENT_QUEUE_MAX
@@ -57,7 +57,7 @@ async def test_update_is_pushed_although_peers_lack_an_earlier_quiet_one(cluster
 
 
 @cluster_of(3)
-async def test_watch_reports_values_deletions_and_expirations(cluster: Members) -> None:
+async def test_watch_reports_values_and_deletions(cluster: Members) -> None:
     a, b, _ = cluster.nodes
     await b.publish({"service/a": "1", "other": "x"})
     watch = a.watch("service/")
@@ -69,10 +69,10 @@ async def test_watch_reports_values_deletions_and_expirations(cluster: Members) 
 
     follow_task = asyncio.create_task(follow())
     await cluster.wait_until(lambda: len(changes) == 1)
-    await b.publish({"service/b": "2"}, ttl_seconds=20)
+    await b.publish({"service/b": "2"})
     await a.publish({"service/own": "3"})
     await b.publish({"service/a": None})
-    await cluster.wait_until(lambda: len(changes) == 5)
+    await cluster.wait_until(lambda: len(changes) == 4)
     follow_task.cancel()
     await watch.aclose()
     assert changes[0] == (b.endpoint, "service/a", "1")
@@ -80,10 +80,7 @@ async def test_watch_reports_values_deletions_and_expirations(cluster: Members) 
         (b.endpoint, "service/b", "2"),
         (a.endpoint, "service/own", "3"),
         (b.endpoint, "service/a", None),
-        (b.endpoint, "service/b", None),
     }
-    with pytest.raises(PublishError, match="ttl_seconds"):
-        await a.publish({"a": "1"}, ttl_seconds=0)
 
 
 @cluster_of(3)
@@ -111,26 +108,26 @@ async def test_health_changes_propagate_to_peers(cluster: Members) -> None:
     c.set_health(serving=True)
     await cluster.wait_until(lambda: health() == (True, "NORMAL"), timeout_seconds=1)
     c.set_health(serving=False, reason="draining")
-    await c.disable_gossip()
+    await end_gossip(c)
     await cluster.wait_until(lambda: health() == (False, "shutdown"), timeout_seconds=1)
 
 
 # -- publishing during shutdown ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("end", "outcomes"), [("stop", {int}), ("kill", {int, NotRunningError}), ("disable", {int})])
+@pytest.mark.parametrize(("end", "outcomes"), [("stop", {int}), ("kill", {int, NotRunningError}), ("drain", {int})])
 @cluster_of(2)
 async def test_pending_publishes_finish_when_member_stops(cluster: Members, end: str, outcomes: set[type]) -> None:
     member = cluster.nodes[1]
     calls = publish_concurrently(member)
     await asyncio.sleep(0)
-    await {"stop": cluster.stop, "kill": cluster.kill, "disable": type(member).disable_gossip}[end](member)
+    await {"stop": cluster.stop, "kill": cluster.kill, "drain": end_gossip}[end](member)
     async with asyncio.timeout(10):
         assert get_types(await asyncio.gather(*calls, return_exceptions=True)) == outcomes
 
 
 @cluster_of(3)
-async def test_pending_broadcast_fails_when_gossip_is_disabled(cluster: Members) -> None:
+async def test_pending_broadcast_fails_when_gossip_ends(cluster: Members) -> None:
     member = cluster.nodes[1]
 
     async def broadcast_forever() -> None:
@@ -139,7 +136,7 @@ async def test_pending_broadcast_fails_when_gossip_is_disabled(cluster: Members)
 
     broadcast_tasks = [asyncio.create_task(broadcast_forever()) for _ in range(3)]
     await asyncio.sleep(0.5)
-    await member.disable_gossip()
+    await end_gossip(member)
     async with asyncio.timeout(10):
         assert get_types(await asyncio.gather(*broadcast_tasks, return_exceptions=True)) == {NotRunningError}
 

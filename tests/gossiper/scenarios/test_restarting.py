@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from members import DROP_FAULT, Members, cluster_of, delay_by, duplicate_after, fault_on_link
 
-from gossiper import GossipError, LifecycleError
+from gossiper import GossipError
 from gossiper.core.messages import GossipDigestAck2
 from gossiper.testing import MemoryCluster, run
 
@@ -49,26 +49,6 @@ async def test_graceful_stop_is_known_immediately_and_remembered(cluster: Member
     await cluster.converged()
 
 
-@cluster_of(4)
-async def test_gossip_can_be_disabled_and_enabled(cluster: Members) -> None:
-    a, b, c, d = cluster.nodes
-    cluster.split([a, b, c], [d])
-    await cluster.wait_for_view(b, "down", by=[d])
-    for node in (b, c):
-        await node.disable_gossip()
-        await cluster.wait_for_view(node, "down", "shutdown", by=[a], within_seconds=2)
-    await asyncio.sleep(60)
-    generation = b.generation
-    for node in (b, c):
-        await node.enable_gossip()
-    assert b.generation > generation
-    with pytest.raises(LifecycleError, match="already"):
-        await b.enable_gossip()
-    await cluster.heal()
-    assert cluster.get_events(a, b)[-3:] == ["dead: shutdown", "restarted", "alive"]
-    assert not any("convicted" in event for event in cluster.get_events(b, a)), "time while disabled should not count"
-
-
 @pytest.mark.parametrize("hours", [-1, -48, 20])
 @pytest.mark.parametrize("exit_mode", ["crash", "stop"])
 @cluster_of(3)
@@ -89,8 +69,10 @@ async def test_clock_two_days_ahead_is_rejected_until_corrected(cluster: Members
     await cluster.converged()
     clock = cluster.clocks[c.endpoint]
     clock.jump_wall(2 * DAY_SECONDS)
-    await c.disable_gossip()
-    await c.enable_gossip()
+    await cluster.stop(c)
+    cluster.split([a, b], [c])  # A peer would reject the clock before the generation is saved.
+    c = await cluster.restart(c, seeds=(c.endpoint,))
+    cluster.network.heal_all()
     await cluster.assert_view_stays(c, "down", "shutdown")
     await cluster.kill(c)
     with pytest.raises(GossipError, match="ahead"):
@@ -268,8 +250,7 @@ async def test_quick_restarts_do_not_warn_about_the_clock(cluster: Members, capl
 async def test_unreachable_member_does_not_become_ready_through_a_new_generation(cluster: Members) -> None:
     node = cluster.nodes[-1]
     cluster.block_calls_to(node.endpoint)
-    await node.disable_gossip()
-    await node.enable_gossip()
+    await cluster.renew_generation(node)
     await asyncio.sleep(60)
     assert node.not_ready_reason()
     assert not any(owner.is_local for owner in map(node.owner, map(str, range(100))) if owner)
@@ -297,9 +278,11 @@ def test_seed_without_its_data_supersedes_a_higher_generation_at_its_address(mod
     async def scenario() -> None:
         async with Members(failure_detection=mode) as cluster:
             seed, *_ = [await cluster.start_node() for _ in range(3)]
-            for _ in range(20):  # Each new generation is higher than the last, whatever the time.
-                await seed.disable_gossip()
-                await seed.enable_gossip()
+            await cluster.converged()
+            await cluster.stop(seed)
+            cluster.clocks[seed.endpoint].jump_wall(60)
+            seed = await cluster.restart(seed)
+            cluster.clocks[seed.endpoint].jump_wall(-60)
             await cluster.converged()
             await (cluster.kill(seed) if has_crashed else cluster.stop(seed))
             new = await cluster.start_node(seed.endpoint, data_dir=None, host_id=str(uuid.UUID(int=9)))

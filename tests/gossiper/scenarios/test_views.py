@@ -69,22 +69,6 @@ def test_member_whose_clock_is_off_by_more_than_forget_seconds_joins(
     run(scenario())
 
 
-def test_watch_agrees_with_member_when_the_wall_clock_steps() -> None:
-    async def scenario() -> None:
-        async with MemoryCluster() as cluster:
-            owner, observer = await start_nodes(cluster, 2)
-            changes = observer.watch("lease")
-            await owner.publish({"lease": "held"}, ttl_seconds=100)
-            for step_seconds, value in [(0, "held"), (200, None), (-200, "held"), (0, None)]:
-                cluster.clocks[observer.endpoint].jump_wall(step_seconds)
-                change = await asyncio.wait_for(anext(changes), 110)
-                member = observer.member(owner.endpoint)
-                assert member is not None
-                assert change.value == member.get("lease") == value
-
-    run(scenario())
-
-
 def test_member_serves_from_the_end_of_boot_until_it_has_left() -> None:
     async def scenario() -> None:
         async with MemoryCluster() as cluster:

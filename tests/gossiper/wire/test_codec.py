@@ -581,7 +581,7 @@ def test_invalid_state_is_rejected(change: dict[str, Any], reason: str, detail: 
 
 def test_largest_state_is_accepted_and_fits_into_a_message() -> None:
     maximum = limits.INTEGER_MAX - 1
-    value = VersionedValue(maximum, "v" * 60, expires_at_ms=maximum)
+    value = VersionedValue(maximum, "v" * 60)
     items = [(f"x{i:03}", value) for i in range(limits.STATES_PER_ENDPOINT_MAX - 1)]
     remaining_bytes = limits.ENDPOINT_STATES_BYTES_MAX - 64 * len(items) - len("HEALTH")
     items.append(("HEALTH", dataclasses.replace(value, value="v" * remaining_bytes)))

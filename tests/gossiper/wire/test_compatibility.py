@@ -26,7 +26,7 @@ SENDER = m.Sender("shop", 2, A, GENERATION, version_min=2, version_max=2)
 DIGESTS = (m.GossipDigest(A, GENERATION, 130, 1), m.GossipDigest(C, 5, 17, 2, 8))
 VALUES = (
     ("STATUS", m.VersionedValue(17, "NORMAL")),
-    ("city", m.VersionedValue(18, "Zürich", expires_at_ms=AS_OF_MS)),
+    ("city", m.VersionedValue(18, "Zürich")),
     ("old", m.VersionedValue(130, "", deleted=True)),
 )
 STATE = m.EndpointState(

@@ -110,23 +110,16 @@ async def test_replacement_node_receives_the_rows_of_the_dead_node(nodes: InProc
     assert row.value == b"Paris"
 
 
-async def test_disablegossip_enablegossip_and_drain(nodes: InProcessNodes) -> None:
+async def test_drain_ends_gossip_and_service(nodes: InProcessNodes) -> None:
     first, second = await nodes.start_cluster("1", "2")
     async with create_client(second) as client:
         await client.put(b"city", b"Paris")
-        assert await nodes.nodetool(second, "disablegossip") == CommandResult(0, "", "")
-        assert not (await nodes.nodetool(second, "info", "--output", "json")).json["gossip_active"]
-        await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
-        assert await client.get(b"city", consistency=Consistency.LOCAL), "clients must still be served"
-        assert "enablegossip" in (await nodes.nodetool(second, "decommission")).err
-        assert await nodes.nodetool(second, "enablegossip") == CommandResult(0, "", "")
-        await nodes.wait_until_alive(first, second)
-
         assert await nodes.nodetool(second, "drain") == CommandResult(0, "", "")
         await wait_until(lambda: len(get_alive_endpoints(first)) == 1)
         with fails_with("stopping", match="draining"):
             await client.get(b"city", consistency=Consistency.LOCAL)
-    assert "drained" in (await nodes.nodetool(second, "enablegossip")).err
+    assert not (await nodes.nodetool(second, "info", "--output", "json")).json["gossip_active"]
+    assert "restart" in (await nodes.nodetool(second, "decommission")).err
 
 
 async def test_seed_file_is_reloaded(nodes: InProcessNodes, tmp_path: Path) -> None:

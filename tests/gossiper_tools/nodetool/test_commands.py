@@ -338,23 +338,13 @@ async def test_status_reports_that_the_queried_node_was_removed(run: Run) -> Non
     async with serve_admin(FakeGossip(info=info), make_registrar(FakeRepair())) as port:
         result = await run("status", port=port)
     assert "stale: removed by 127.0.0.1:7001" in result.out
-    assert "enablegossip" not in result.out
 
 
-@pytest.mark.parametrize(
-    ("status", "health_reason", "expects_hint"),
-    [("shutdown", "", True), ("LEFT", "leaving", False), ("shutdown", "draining", False)],
-    ids=["off", "left", "drained"],
-)
-async def test_status_suggests_enablegossip_only_if_it_would_succeed(
-    run: Run, status: str, health_reason: str, expects_hint: bool
-) -> None:
+async def test_status_warns_that_the_view_is_stale_without_gossip(run: Run) -> None:
     info = make_node_info(active=False)
-    info.status, info.health_reason = status, health_reason
     async with serve_admin(FakeGossip(info=info), make_registrar(FakeRepair())) as port:
         result = await run("status", port=port)
     assert "stale" in result.out
-    assert ("enablegossip" in result.out) is expects_hint
 
 
 async def test_status_wait_limit_applies_to_a_hung_node(run: Run) -> None:

@@ -51,7 +51,7 @@ async def test_jobs_lists_every_role(observer: AsyncGossiper, capsys: pytest.Cap
     async with serve_admin(GossipAdmin(observer)) as port:
         text = await run_nodetool(capsys, "jobs", port=port)
         broken, healthy, vacant = (await run_nodetool(capsys, "jobs", "--output", "json", port=port)).json["jobs"]
-        await observer.disable_gossip()
+        await run_nodetool(capsys, "drain", port=port)
         assert "stale" in (await run_nodetool(capsys, "jobs", port=port)).err
 
     assert (text.status, text.err) == (0, "")

@@ -75,14 +75,6 @@ class FakeNode(UnimplementedGossipAdmin):
         await self._record(request, context)
         return pb.DrainResponse(endpoint=A)
 
-    async def DisableGossip(self, request: Any, context: Any) -> pb.DisableGossipResponse:  # noqa: N802
-        await self._record(request, context)
-        return pb.DisableGossipResponse(endpoint=A, changed=True)
-
-    async def EnableGossip(self, request: Any, context: Any) -> pb.EnableGossipResponse:  # noqa: N802
-        await self._record(request, context)
-        return pb.EnableGossipResponse(endpoint=A, changed=False, generation=17)
-
     async def Remove(self, request: Any, context: Any) -> pb.RemoveResponse:  # noqa: N802
         await self._record(request, context)
         return pb.RemoveResponse(endpoint=B, host_id=request.host_id)
@@ -150,8 +142,6 @@ async def test_decommission_is_partial_if_some_peers_do_not_confirm(run: Run) ->
     ("arguments", "out", "content"),
     [
         (["drain"], "", {"endpoint": A, "gossip_active": False}),
-        (["disablegossip"], "", {"endpoint": A, "gossip_active": False, "changed": True}),
-        (["enablegossip"], "", {"endpoint": A, "gossip_active": True, "changed": False, "generation": 17}),
         (
             ["removenode", HOST_ID.upper()],
             f"Removed {B} (host ID {HOST_ID})\n",
@@ -199,8 +189,6 @@ async def test_reloadseeds_reports_invalid_seed_sources(run: Run) -> None:
 OPERATIONS = (
     ["decommission"],
     ["drain"],
-    ["disablegossip"],
-    ["enablegossip"],
     ["removenode", HOST_ID],
     ["assassinate", B],
     ["reloadseeds"],
