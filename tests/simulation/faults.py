@@ -14,7 +14,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from gossiper import GossipError
+from gossiper import DeliveryError, GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.network import Links
 from tests.simulation.process import KilledError
@@ -102,6 +102,10 @@ async def heal(world: World, core: list[Machine]) -> None:
 async def _revive(world: World, machine: Machine) -> None:
     clear_disk_full_fault(machine)
     await world.revive(machine)
+    gossiper = machine.member
+    if gossiper is not None and not gossiper.info().gossip_active:
+        await machine.stop()  # It was drained.
+        await world.revive(machine)
 
 
 # -- network faults ----------------------------------------------------------------------------------------------------
@@ -278,6 +282,22 @@ async def purge(world: World, machine: Machine, _rng: Random, _seconds: float) -
     observer.record_local()
 
 
+async def drain(world: World, machine: Machine, _rng: Random, seconds: float) -> None:
+    """End gossip while the process keeps running, and restart the node later."""
+    gossiper, process = machine.member, machine.process
+    if gossiper is None or process is None:
+        return
+    try:
+        with suppress(DeliveryError):
+            await process.run(gossiper._runner.end_gossip())
+        await world.hold_fault(seconds)
+        if machine.process is process:
+            await machine.stop()
+            await world.revive(machine)
+    except (GossipError, KilledError) as error:
+        world.log(f"{machine.endpoint}: {error}")
+
+
 async def join(world: World, _machine: Machine, _rng: Random, _seconds: float) -> None:
     """Add a machine and start its node, unless the cluster has already grown to 1.5 times its initial size."""
     if len(world.machines) < world.swarm.nodes * 3 // 2:
@@ -366,6 +386,6 @@ FAULTS: Final[Mapping[str, Fault]] = {
     fault.__name__: fault
     for fault in (
         *(partition, one_way_link, links, slow, crash, stop, recycle, pause, clock, wrong_year, full_disk),
-        *(publish, purge, join, leave, remove, replace),
+        *(publish, purge, drain, join, leave, remove, replace),
     )
 }
