@@ -23,9 +23,9 @@ docs: setup-dev  ## Build the documentation site in build/site
 test: setup-dev  ## Run the static checks and the fast tests (about 5 minutes on two cores)
 	@$(PYTHON_IN_VENV) -m scripts.check --tests fast -- $(ARGS)
 
-test-slow:  ## Run the other tests: database servers, browser, guides, wheel. May install system packages
+test-slow:  ## Run the other tests: browser, guides, wheel, large scenarios. May install system packages
 	@echo "make test-slow installs missing system packages with apt-get, if it runs as root or sudo needs no password:"
-	@echo "PostgreSQL, MariaDB, PgBouncer, Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
+	@echo "Redis, Prometheus, Chromium, curl, jq, iproute2 and systemd."
 	@echo "It starts no service. With TEST_NO_INSTALL=1, it installs none of them and skips the tests that need them."
 	@sh scripts/setup.sh dev
 	@$(PYTHON_IN_VENV) -m scripts.check --tests slow -- $(ARGS)

@@ -34,13 +34,11 @@ TIMED: Final = (
     "sharded_repair",
     "sharded_join",
     "store",
-    "tables",
     "processes",
     "footprint",
     "sharded_fill",
     "shared_map",
     "calls",
-    "many_tables",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

@@ -60,7 +60,7 @@ def format_bytes(count: float) -> str:
 
 def build_summary(results: Json) -> str:
     """Return the table of the README, in which the best figure of each row is bold."""
-    peers, members, tables = results["peers"], results["processes"]["members"], results["tables"]
+    peers, members = results["peers"], results["processes"]["members"]
 
     def select(series: Series, size: int) -> dict[str, float]:
         return {title: values[size] for title, values in series.items()}
@@ -79,11 +79,6 @@ def build_summary(results: Json) -> str:
     differences = select(group_by_peer(peers["differences"], "differences", "bytes"), 1000)
     detection = {member["title"]: statistics.median(member["kill_seconds"]) for member in members}
     idle_cpu = {member["title"]: member["idle_cpu_percent"] for member in members}
-    table_bytes = {
-        case["command"].replace("tablediff compare", "gossiper"): case["received"]
-        for case in tables["cases"]
-        if case["databases"] == "postgresql" and "scattered" in case["case"] and "received" in case
-    }
     puts = {
         case["cluster"].replace("kvstore", "gossiper"): case["per_second"]
         for case in results["store"]["results"]
@@ -103,7 +98,6 @@ def build_summary(results: Json) -> str:
         ("All 100 members detect a `kill -9`", detection, swim, "{:.1f} s".format, min),
         ("CPU use of an idle member, one of 100 †", idle_cpu, swim, "{:.2f} %".format, min),
         ("Finding 1,000 changed rows in a million †", differences, ("Cassandra", "riblt"), format_bytes, min),
-        ("Finding 1,000 changed rows in PostgreSQL, per database", table_bytes, ("reladiff",), format_bytes, min),
         ("Writes per second in the example store, 32 clients †", puts, ("etcd",), "{:,.0f}".format, max),
     ]
     lines = ["| | gossiper | Others |", "| --- | ---: | --- |"]

@@ -1,1 +1,1 @@
-"""The programs ``kvstore`` and ``nodetool``, which use the gossip and repair libraries, and ``tablediff``."""
+"""The programs ``kvstore`` and ``nodetool``, which use the gossip and repair libraries."""

@@ -25,7 +25,7 @@ so that expensive fixtures (the wheel, a cluster) are set up only once."""
 MEMORY_DIRECTORY = "/dev/shm"  # noqa: S108 - the tests create private directories in it
 """A file system in memory. The tests call fsync thousands of times, but none depends on data reaching a disk."""
 MEMORY_FREE_BYTES_MIN = 4 * 2**30
-"""The free space that the tests need for database servers and virtual environments, with a wide margin."""
+"""The free space that the tests need for stores and virtual environments, with a wide margin."""
 
 
 def list_static_checks() -> list[tuple[str, list[str]]]:

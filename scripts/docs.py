@@ -27,7 +27,6 @@ from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.kvstore.config import KvStoreConfig
 from gossiper_tools.nodetool.main import nodetool
-from gossiper_tools.tablediff.cli.main import tablediff
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 BUILD: Final = ROOT / "build"
@@ -60,10 +59,6 @@ API_PAGES: Final = {
         "Test clusters": "BlockingCluster MemoryCluster",
         "Network faults": "MemoryNetwork Fault FaultKind Crossing",
         "Virtual time": "run RunVirtual VirtualClock",
-    },
-    "gossiper_tools.tablediff": {
-        "Functions": "compare repair repair_schema",
-        "Results": "Comparison RowDifference TableRepair UnrepairedRow",
     },
     "antientropy": {
         "Nodes": "ShardedNode HandoffStatus",
@@ -312,7 +307,7 @@ def format_signature(function: Any) -> str:
 def write_commands(folder: Path) -> None:
     """Write the reference page that contains the help text of every command."""
     lines = ["# Commands\n", "This page contains the `--help` text of every command.\n"]
-    for tool in (nodetool, tablediff, gossiper, kvstore):
+    for tool in (nodetool, gossiper, kvstore):
         lines += render_help(tool, click.Context(tool, info_name=tool.name))
     (folder / "commands.md").write_text("\n".join(lines))
 

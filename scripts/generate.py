@@ -71,17 +71,6 @@ errors, overdue jobs, overdue repairs and lost partitions. Each alert's descript
 minutes. Every member reports all jobs, so one `gossiper run --web 7300` in the cluster is enough for it. That member
 also keeps reporting while all workers are down, even after a restart with its disk."""
 METRICS_FOOTER = """
-## Table comparison metrics
-
-[`tablediff watch --metrics HOST:PORT`](tables.md#monitor-a-replica) exports these metrics.
-
-| Metric | Labels | Type | Description |
-|---|---|---|---|
-| `tablediff_rows_differing` | table | gauge | Rows that differ. It is absent if the last comparison failed. |
-| `tablediff_undecided` | table | gauge | 1 if the only differing rows kept changing, or `--where` selects none. |
-| `tablediff_comparison_failed` | table | gauge | 1 if the last comparison failed, otherwise 0. |
-| `tablediff_compared_timestamp_seconds` | table | gauge | Unix time of the last successful comparison. |
-
 ## Limits
 
 - Each node reports its own view of the cluster, and the views differ during a network partition. Scrape every node.

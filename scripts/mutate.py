@@ -61,8 +61,6 @@ TARGETS: Final = {
         "antientropy/repair/maintenance.py",
         "antientropy/repair/test_maintenance.py antientropy/repair/test_scrub.py",
     ),
-    "table_values": ("gossiper_tools/tablediff/values.py", "gossiper_tools/tablediff/test_value_forms.py"),
-    "sequences": ("gossiper_tools/tablediff/sequences.py", "gossiper_tools/tablediff/test_sequence_plan.py"),
 }
 
 

@@ -22,9 +22,6 @@ APT_PACKAGES: Final = {
     "curl": "curl",
     "ip": "iproute2",
     "jq": "jq",
-    "mariadbd": "mariadb-server",
-    "pgbouncer": "pgbouncer",
-    "postgres": "postgresql",
     "prometheus": "prometheus",
     "promtool": "promtool",
     "redis-server": "redis-server",
@@ -35,13 +32,8 @@ GO_MODULES: Final = {
     "actionlint": ("github.com/rhysd/actionlint/cmd/actionlint", "1.7.12"),
     "kustomize": ("sigs.k8s.io/kustomize/kustomize/v5", "5.8.1"),
 }
-_SERVICES: Final = {
-    "mariadb-server": "mariadb",
-    "pgbouncer": "pgbouncer",
-    "postgresql": "postgresql",
-    "prometheus": "prometheus",
-    "redis-server": "redis-server",
-}
+#: The packages that install a service, which has the name of the package.
+_SERVICES: Final = ("prometheus", "redis-server")
 _ALTERNATIVE_NAMES: Final = {"chromium": ("chromium-browser", "google-chrome")}
 #: Debian's packages start their services unless this script exists and exits with status 101.
 _POLICY_PATH: Final = Path("/usr/sbin/policy-rc.d")
@@ -50,8 +42,7 @@ _COMMAND_SECONDS_MAX: Final = 1_200
 
 def get_search_path() -> str:
     """Return ``PATH``, followed by the other directories in which the programs are installed."""
-    postgresql = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    directories = [*os.get_exec_path(), *map(str, postgresql), "/usr/sbin", str(PREFIX / "bin")]
+    directories = [*os.get_exec_path(), "/usr/sbin", str(PREFIX / "bin")]
     return os.pathsep.join(dict.fromkeys(directories))
 
 
@@ -83,7 +74,7 @@ def _install_apt_packages(packages: list[str]) -> None:
     if as_root and not (shutil.which("sudo") and _run([*as_root, "true"], is_quiet=True)):
         return
     _run([*as_root, "apt-get", "-qq", "update"])
-    # One command per package, so that a conflict, such as that of MariaDB with MySQL, does not block the others.
+    # One command per package, so that a conflict with an installed one does not block the others.
     for package in filter(_is_available, packages):
         print(f"installing {package} with apt-get (TEST_NO_INSTALL=1 prevents this)", flush=True)
         _run([*as_root, "sh", "-ec", _build_install_script(package)])
@@ -105,7 +96,7 @@ def _build_install_script(package: str) -> str:
         lines += [rf"printf '#!/bin/sh\nexit 101\n' > {policy}", f"chmod 755 {policy}"]
     lines.append(f"DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends --no-remove {package}")
     if package in _SERVICES:
-        lines.append(f"systemctl disable {_SERVICES[package]} 2> /dev/null || true")
+        lines.append(f"systemctl disable {package} 2> /dev/null || true")
     return "\n".join(lines)
 
 

@@ -1,14 +1,12 @@
 """Searches for rare bugs with long randomized runs, for ``make soak``.
 
 Usage: ``python -m scripts.soak [--seeds N] [--first N]``. The script runs the property tests with new examples and
-sends 50 * N random messages to a node's listeners. It compares and repairs N random pairs of SQL databases. It then
-simulates N / 10 schedules of faults, N gossip clusters, N clusters with a periodic job, N / 4 clusters with leaders,
-N / 4 shared maps, N / 4 sharded stores and N / 20 overloaded clusters. It also checks that the memory use of real nodes
-stays constant over 50 * N requests.
+sends 50 * N random messages to a node's listeners. It then simulates N / 10 schedules of faults, N gossip clusters,
+N clusters with a periodic job, N / 4 clusters with leaders, N / 4 shared maps, N / 4 sharded stores and N / 20
+overloaded clusters. It also checks that the memory use of real nodes stays constant over 50 * N requests.
 
 Each violation is printed with the command that reproduces it. To resume an interrupted run, pass the next seed as
-``--first``. The exit status is 1 if anything was found, or if a test could not run. The tests need PostgreSQL and
-MariaDB, which ``make test-slow`` installs.
+``--first``. The exit status is 1 if anything was found, or if a test could not run.
 """
 
 from __future__ import annotations
@@ -48,7 +46,6 @@ def main() -> int:
     commands = [
         [*pytest, *property_test_files],
         [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
-        [*pytest, "tests/gossiper_tools/tablediff/test_differential.py"],
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
         *(
@@ -58,8 +55,7 @@ def main() -> int:
         [sys.executable, "-m", "tests.support.memory_soak", "--calls", call_count],
     ]
     environment = {**os.environ, "NEW_EXAMPLES": "1", "FUZZ_INPUTS": call_count, "FUZZ_SEED": str(options.first)}
-    environment |= {"TABLE_EXAMPLES": str(options.seeds), "TABLE_SEED": str(options.first)}
-    environment["TEST_NO_SKIPS"] = "1"  # Otherwise a machine without MariaDB passes without trying a single table.
+    environment["TEST_NO_SKIPS"] = "1"  # Otherwise a test that cannot run on this machine would count as passed.
     try:
         return max(subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode for command in commands)
     except KeyboardInterrupt:

@@ -32,7 +32,6 @@ from effort import IS_SOAK
 from hypothesis import find, settings, strategies
 from hypothesis.internal.conjecture import providers
 from page_runner import OpenPage, PageRunner
-from sql_servers import NewDatabase, SqlServer, new_sqlite, running_mariadb, running_postgresql
 
 from gossiper_tools.kvstore.devcluster.children import wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, start_cluster
@@ -70,9 +69,6 @@ logging.getLogger("asyncio").addFilter(_is_relevant)
 #: The number of new objects that triggers a garbage collection. The default is 700 or 2,000, depending on the version.
 GC_THRESHOLD: Final = 20_000
 
-#: The fixtures that start a database server or the browser. A test that uses one of them is slow.
-SLOW_FIXTURES: Final = ("postgresql", "mariadb", "chromium")
-
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
@@ -88,27 +84,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def _names_slow_fixture(parameter: object) -> bool:
-    if isinstance(parameter, tuple | list):
-        return any(map(_names_slow_fixture, parameter))
-    return isinstance(parameter, str) and parameter in SLOW_FIXTURES
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark a test as slow if it uses a slow fixture, or if a parameter such as ``kind`` names one."""
-    names = list(getattr(item, "fixturenames", ()))
-    if hasattr(item, "callspec"):
-        names += item.callspec.params.values()
-    if _names_slow_fixture(names):
+    """Mark a test as slow if it uses the browser."""
+    if "chromium" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.slow)
-
-
-@pytest.fixture(autouse=True)
-def require_slow_marker(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a fast test that requested a slow fixture while it ran, because it would fail where only Python exists."""
-    yield
-    if _names_slow_fixture(request.fixturenames) and not request.node.get_closest_marker("slow"):
-        pytest.fail("this test uses a database server or the browser, so it needs @pytest.mark.slow")
 
 
 #: The timeout for a condition that should become true. Even slow machines need far less, so only failures reach it.
@@ -196,21 +175,6 @@ def remove_stale_log_handlers() -> Iterator[None]:
 
 
 @pytest.fixture
-def without_system_certificates() -> Iterator[None]:
-    """Hide the system's CA certificates, because PyMySQL parses all of them for each connection."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", os.devnull)
-        yield
-
-
-@pytest.fixture(autouse=True)
-def speed_up_mysql_connections(request: pytest.FixtureRequest) -> None:
-    """Apply `without_system_certificates` to every test that can reach MariaDB."""
-    if not {"mariadb", "new_database"}.isdisjoint(request.fixturenames):
-        request.getfixturevalue("without_system_certificates")
-
-
-@pytest.fixture
 def eventually() -> Callable[..., None]:
     """Return ``eventually(condition, description)``, which waits until the condition holds or fails the test."""
 
@@ -275,37 +239,9 @@ def cluster_factory(node_factory: NodeFactory) -> ClusterFactory:
 
 
 @pytest.fixture(scope="session")
-def postgresql() -> Iterator[SqlServer]:
-    """Provide one PostgreSQL server per worker. Each test creates its own databases."""
-    with running_postgresql() as server:
-        yield server
-
-
-@pytest.fixture(scope="session")
-def mariadb() -> Iterator[SqlServer]:
-    """Provide one MariaDB server per worker. Each test creates its own databases."""
-    with running_mariadb() as server:
-        yield server
-
-
-@pytest.fixture(scope="session")
 def chromium() -> str:
     """Provide the path of the browser, for ``browser.open_in_browser``."""
     path = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     if path is None:
         pytest.skip("Chromium is not installed")
     return path
-
-
-@pytest.fixture
-def new_database(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NewDatabase:
-    """Return a database factory, used as ``new_database("postgresql", "create table t (id int primary key)")``."""
-    monkeypatch.chdir(tmp_path)  # A repair writes its undo file to the working directory.
-
-    def create_database(kind: str, *statements: str) -> str:
-        if kind == "sqlite":
-            return new_sqlite(tmp_path, *statements)
-        server: SqlServer = request.getfixturevalue(kind)
-        return server.new_database(*statements)
-
-    return create_database

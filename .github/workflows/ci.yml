@@ -28,11 +28,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      # The runner comes with MySQL, whose packages conflict with MariaDB's, and .ci/run never removes a package.
-      - name: Remove MySQL
-        run: |
-          sudo DEBIAN_FRONTEND=noninteractive apt-get -qq purge '^mysql-(server|client)'
-          sudo rm -rf /var/lib/mysql
       # This runs `make test` and `make test-slow`, which installs everything else and uses the runner's browser. Some
       # slow tests need root, because they act as a second user or create network namespaces.
       - name: Run every check

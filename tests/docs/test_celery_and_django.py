@@ -24,7 +24,7 @@ from celery import Celery
 from example_programs import CLIENT, EXAMPLES, Program, Programs
 from job_drill import JobDrill, replace_job
 from pages import assert_output_matches, find_code_blocks, find_example
-from sql_servers import find_program
+from skips import find_program
 
 from gossiper import EndpointDead, Event, GossipConfig, Gossiper, Run
 from gossiper_tools.kvstore.devcluster.children import reserve_port

@@ -14,7 +14,6 @@ PACKAGES = (
     "gossiper",
     "gossiper.testing",
     "antientropy",
-    "gossiper_tools.tablediff",
     "antientropy.testing",
     "gossiper_tools.kvstore",
 )

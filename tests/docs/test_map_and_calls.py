@@ -9,7 +9,7 @@ import pytest
 from example_programs import Programs
 from page_runner import OpenPage
 from pages import find_commands
-from sql_servers import find_program
+from skips import find_program
 
 pytestmark = pytest.mark.slow
 

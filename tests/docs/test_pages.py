@@ -19,13 +19,12 @@ from playwright.sync_api import expect
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import nodetool
-from gossiper_tools.tablediff.cli.main import tablediff
 from scripts import docs
 
 ALL_PAGES = sorted(str(path.relative_to(ROOT)) for folder in (ROOT, ROOT / "docs") for path in folder.glob("*.md"))
 #: The pages to check. The changelog is excluded because it also mentions removed features.
 PAGES = [name for name in ALL_PAGES if name != "CHANGELOG.md"]
-PROGRAMS = {"tablediff": tablediff, "gossiper": gossiper, "kvstore": kvstore, "nodetool": nodetool}
+PROGRAMS = {"gossiper": gossiper, "kvstore": kvstore, "nodetool": nodetool}
 
 
 def read_prose(path: Path) -> str:

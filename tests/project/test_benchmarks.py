@@ -118,12 +118,6 @@ def test_empty_shard_replica_is_filled_and_restarted() -> None:
     assert min(result["rows_per_second"], result["peak_mb"], result["restart_seconds"], result["put_ms"]) > 0
 
 
-def test_tables_are_compared_and_repaired() -> None:
-    result = run_benchmark("tables", "--rows", "4000", "--databases", "sqlite", "--cases", "3", "--without-peers")
-    assert [case["differing"] for case in result["cases"]] == [0, 2, 2, 200, 200]
-    assert all(case["client_mb"] < 300 for case in result["cases"])
-
-
 def test_rumours_are_faster_than_digests() -> None:
     rumours = run_virtual(spread.measure(12, 3))[0]
     with imitate_cassandra("Cassandra-style"):
@@ -200,7 +194,3 @@ def test_peer_benchmarks_are_skipped_if_tools_are_missing(
     assert re.search(r"chitchat.*skipped.*cargo", capsys.readouterr().err)
     print_result({}, exchange.format_result(cases), as_json=False)
     assert re.search(r"Skipped: Cassandra.*chitchat.*memberlist", capsys.readouterr().out)
-
-
-def test_many_tables_are_compared_in_both_servers() -> None:
-    assert set(run_benchmark("many_tables", "--tables=2", "--runs=1")["seconds"]) == {"postgresql", "mariadb"}

@@ -53,11 +53,11 @@ def test_soak_forbids_skipped_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {call.kwargs["env"].get("TEST_NO_SKIPS") for call in run.call_args_list} == {"1"}
 
 
-#: Stand-ins that record their arguments. apt lacks a real chromium and refuses MariaDB, and micromamba fails.
+#: Stand-ins that record their arguments. apt lacks a real chromium and refuses Prometheus, and micromamba fails.
 FAKE_TOOLS = {
     "sudo": 'shift; exec "$@"',
     "apt-cache": '[ $2 = chromium ] && v="(none)" || v=1.0; printf "$2:\\n  Installed: (none)\\n  Candidate: $v\\n"',
-    "apt-get": 'case "$*" in *mariadb*) exit 100;; *install*) "$POLICY"; echo "policy $?" >> "$LOG";; esac',
+    "apt-get": 'case "$*" in *prometheus*) exit 100;; *install*) "$POLICY"; echo "policy $?" >> "$LOG";; esac',
     "systemctl": "",
     "micromamba": "exit 1",
     "go": "",
@@ -76,14 +76,14 @@ def command_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delenv("TEST_NO_INSTALL", raising=False)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(programs, "_POLICY_PATH", tmp_path / "policy")
-    monkeypatch.setattr(programs, "list_missing", lambda: ["chromium", "mariadbd", "redis-server", "kustomize"])
+    monkeypatch.setattr(programs, "list_missing", lambda: ["chromium", "prometheus", "redis-server", "kustomize"])
     return tmp_path / "log"
 
 
 def test_installation_continues_after_failures_and_starts_no_service(command_log: Path) -> None:
     programs.install_programs()
     log = command_log.read_text()
-    assert re.findall(r"(?m)^apt-get .*--no-remove (.*)", log) == ["mariadb-server", "redis-server"]
+    assert re.findall(r"(?m)^apt-get .*--no-remove (.*)", log) == ["prometheus", "redis-server"]
     assert re.findall(r"(?m)^policy (.*)", log) == ["101"]
     assert not command_log.with_name("policy").exists()
     assert re.search(r"(?ms)^systemctl disable redis-server$.*^micromamba .*^go install \S+kustomize", log)

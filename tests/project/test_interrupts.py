@@ -34,7 +34,7 @@ if moment == "exit":
 runpy.run_module(package, run_name="__main__", alter_sys=True)
 """
 #: The package that implements each command.
-PACKAGES = {"gossiper": "gossiper"} | {name: f"gossiper_tools.{name}" for name in ("kvstore", "nodetool", "tablediff")}
+PACKAGES = {"gossiper": "gossiper"} | {name: f"gossiper_tools.{name}" for name in ("kvstore", "nodetool")}
 NODETOOL = ("nodetool", "status", "-p", "1", "--timeout", "1")
 KVSTORE = ("kvstore", "get", "key", "--node", "127.0.0.1:1")
 VERSION = ("gossiper", "--version")
@@ -66,7 +66,6 @@ def run_with_interrupt(moment: str, command: tuple[str, ...], *prefix: str) -> s
         ("gossiper_tools.kvstore.cli", KVSTORE),
         ("grpc", KVSTORE),
         ("exit", KVSTORE),
-        ("numpy", ("tablediff", "--help")),
     ],
     ids=lambda value: value if isinstance(value, str) else " ".join(value[:2]),
 )

@@ -72,14 +72,6 @@ def test_report_moves_to_the_second_member(open_page: OpenPage) -> None:
     wait_for_output(f"...\n{after}...", lambda: second.output)
 
 
-def test_tables_are_compared_and_repaired(open_page: OpenPage) -> None:
-    readme = open_page(README_PATH)
-    Path("examples").symlink_to(ROOT / "examples")
-    readme.run("python examples/")
-    readme.run("tablediff compare", exact=True, status=3)
-    readme.run("tablediff repair", exact=True)
-
-
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start the command of `make cluster` on free ports. It writes to ``terminal`` in ``tmp_path``."""

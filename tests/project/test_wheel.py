@@ -29,7 +29,6 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
-from sql_servers import NewDatabase, run_sql
 from uv import find_uv_bin
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -204,19 +203,15 @@ def test_every_floor_can_be_installed(lowest: Installation) -> None:
     assert list_versions_above_floor(lowest, requirements) == []
 
 
-#: Imports every module, except those that need pytest or one of the packages named by the arguments.
+#: Imports every module, except those that need pytest.
 IMPORT_ALL = f"""
-import importlib, pkgutil, sys
+import importlib, pkgutil
 for package in {PACKAGES!r}:
     top = importlib.import_module(package)
     assert "site-packages" in top.__file__, top.__file__
     for _, name, _ in pkgutil.walk_packages(top.__path__, package + "."):
         if not (name.endswith(("__main__", "testing.plugin")) or name.startswith("antientropy.testing")):
-            try:
-                importlib.import_module(name)
-            except Exception as error:
-                missing = getattr(error, "name", None) or getattr(error.__cause__, "name", None)
-                assert missing in sys.argv[1:], (name, error)
+            importlib.import_module(name)
 """
 
 
@@ -225,7 +220,7 @@ def test_every_module_can_be_imported_with_the_lowest_versions(lowest: Installat
 
 
 def test_every_module_can_be_imported_without_extras_and_warnings(newest: Installation) -> None:
-    newest.run("python", "-W", "error", "-c", IMPORT_ALL, "psycopg", "pymysql")
+    newest.run("python", "-W", "error", "-c", IMPORT_ALL)
 
 
 def test_node_serves_requests_with_the_newest_versions(newest: Installation, tmp_path: Path) -> None:
@@ -241,8 +236,6 @@ def test_command_without_arguments_prints_its_usage(lowest: Installation, comman
 @pytest.mark.parametrize(
     ("command", "status", "keyword"),
     [
-        ("tablediff compare --tabel orders", 2, "--tabel"),
-        ("tablediff compare sqlite:///missing.db sqlite:///absent.db", 1, "missing.db"),
         ("gossiper run --interval soon", 2, "soon"),
         ("gossiper run --cluster-name c --plaintext --listen 192.0.2.1:7000", 1, "192.0.2.1"),
         ("kvstore get", 2, "KEY"),
@@ -313,14 +306,6 @@ def test_node_with_certificates_serves_probes_and_denies_a_client(
             assert "status: SERVING" in lowest.run("python", "-c", HEALTH_CHECK, address, "tls/web").stdout
         finally:
             process.terminate()
-
-
-def test_tables_are_repaired_from_mysql_to_postgresql(lowest: Installation, new_database: NewDatabase) -> None:
-    table = "create table city (id int primary key, name varchar(20))"
-    source = new_database("mariadb", table, "insert into city values (1, 'Paris'), (2, 'Rome')")
-    target = new_database("postgresql", table, "insert into city values (1, 'Lyon')")
-    lowest.run_in_terminal("tablediff", "repair", source, target, "--table=city", "--source=A", "--apply", "--lag=0")
-    assert run_sql(target, "select name from city order by id") == [("Paris",), ("Rome",)]
 
 
 def test_spans_are_exported_with_the_lowest_opentelemetry(install: Install) -> None:

@@ -23,7 +23,6 @@ from gossiper import ConfigError, GossipConfig, Gossiper
 from gossiper.web import WebPage
 from gossiper_tools.kvstore.devcluster.command import _listen
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
-from gossiper_tools.tablediff.cli.watch import _serve_metrics
 from peerkit import http as peerkit_http
 from peerkit.host_names import is_allowed_host
 from peerkit.http import WebListener
@@ -109,12 +108,6 @@ def test_cluster_page_does_not_give_its_token_to_a_foreign_host_name() -> None:
     with closing(_listen(ClusterPage([]), 0)) as listener:
         assert_rejects_foreign_hosts(listener.address, "localhost", ("/", "/do"))
         assert '"token"' in get(listener.address, "/")[1]
-
-
-def test_watch_metrics_reject_foreign_host_names() -> None:
-    with closing(_serve_metrics("0.0.0.0", 0, ["proxy.example"], {})) as listener:
-        assert_rejects_foreign_hosts(listener.address, "--metrics-host", ("/metrics",))
-        assert get(listener.address, "/metrics", Host="proxy.example:9200")[0] == 200
 
 
 async def test_store_passes_web_hosts_to_its_page(tmp_path: Path) -> None:

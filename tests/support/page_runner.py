@@ -34,7 +34,6 @@ from gossiper.cli.main import main as gossiper
 from gossiper_tools.kvstore.cli import main as kvstore
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 from gossiper_tools.nodetool.main import main as nodetool
-from gossiper_tools.tablediff.cli.main import main as tablediff
 
 T = TypeVar("T")
 
@@ -43,7 +42,6 @@ _PROGRAMS: dict[str, Callable[[list[str]], int]] = {
     "gossiper": gossiper,
     "kvstore": kvstore,
     "nodetool": nodetool,
-    "tablediff": tablediff,
 }
 
 
@@ -153,7 +151,7 @@ class PageRunner:
         self.files = find_files(page)
         self.remaining = find_sessions(page)
         self.substitutions: dict[str, str] = {}
-        self.default_options = {"tablediff": ["--lag", "0"]}
+        self.default_options: dict[str, list[str]] = {}
 
     def substitute(self, text: str) -> str:
         """Apply the substitutions to ``text``. None of them matches a part of a word or of a number."""
@@ -229,8 +227,7 @@ class PageRunner:
     def _run_program(self, program: str, arguments: list[str]) -> tuple[int, str]:
         # The last occurrence of an option wins, and only nodetool accepts options before its subcommand.
         position = 0 if program == "nodetool" else 1
-        if arguments[:1] != ["undo"]:  # It does not compare two databases.
-            arguments[position:position] = self.default_options.get(program, [])
+        arguments[position:position] = self.default_options.get(program, [])
         buffer = io.BytesIO()  # Some commands write bytes.
         output = io.TextIOWrapper(buffer, "utf-8", write_through=True)
         with redirect_stdout(output), redirect_stderr(output):

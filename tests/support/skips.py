@@ -7,6 +7,7 @@ set it.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Generator
 from typing import TypeVar
 
@@ -19,6 +20,14 @@ _Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 os.environ["PATH"] = get_search_path()
 #: Read once, because tests change the environment.
 _ARE_SKIPS_FORBIDDEN = bool(os.environ.get("TEST_NO_SKIPS"))
+
+
+def find_program(name: str) -> str:
+    """Return the path of a program. If it is not installed, skip the test."""
+    path = shutil.which(name)
+    if path is None:
+        pytest.skip(f"{name} is not installed")
+    return path
 
 
 def _fail_if_skipped(report: _Report) -> _Report:

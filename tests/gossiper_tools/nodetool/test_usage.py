@@ -17,7 +17,6 @@ from commands import CommandResult
 from gossiper.cli.main import gossiper
 from gossiper_tools.kvstore.cli import kvstore
 from gossiper_tools.nodetool.main import main, nodetool
-from gossiper_tools.tablediff.cli.main import tablediff
 
 Run = Callable[..., CommandResult]
 
@@ -61,7 +60,7 @@ def iter_help_pages(group: click.Group, name: str) -> Iterator[tuple[str, click.
             yield f"{name} {child}", click.Context(command, info_name=child, parent=context, terminal_width=78)
 
 
-PAGES = [page for group in (nodetool, kvstore, gossiper, tablediff) for page in iter_help_pages(group, str(group.name))]
+PAGES = [page for group in (nodetool, kvstore, gossiper) for page in iter_help_pages(group, str(group.name))]
 #: The commands whose output is help text, a log or an interactive demo.
 COMMANDS_WITHOUT_JSON = {"nodetool help", "kvstore serve", "kvstore demo"}
 

@@ -1,1 +1,0 @@
-"""Implements the ``tablediff`` command, which compares and repairs SQL tables."""

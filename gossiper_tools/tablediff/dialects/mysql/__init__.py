@@ -1,1 +1,0 @@
-"""Implements the dialect for MySQL 8 and MariaDB 10.6 or later."""

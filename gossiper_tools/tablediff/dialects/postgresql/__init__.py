@@ -1,1 +1,0 @@
-"""Implements the dialect for PostgreSQL 14 or later."""

@@ -1,1 +1,0 @@
-"""Implements the dialect for SQLite 3.37 or later."""
