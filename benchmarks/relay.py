@@ -3,51 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Relay:
-    """A proxy that forwards connections to a server and counts the bytes in each direction.
+    """A proxy that forwards connections to a server and counts the bytes.
 
     Attributes:
-        bytes_sent: The number of bytes forwarded to the server.
-        bytes_received: The number of bytes received from the server.
+        bytes_forwarded: The number of bytes forwarded in both directions.
     """
 
     def __init__(self) -> None:
-        self.bytes_sent = self.bytes_received = 0
+        self.bytes_forwarded = 0
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def start(self, connect: Callable[[], Awaitable[Streams]]) -> str:
-        """Start listening and return the relay's endpoint. ``connect`` opens a connection to the server."""
+    async def start(self, port: int) -> str:
+        """Start listening and return the relay's endpoint. The server is at ``port`` on 127.0.0.1."""
 
         def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._tasks.append(asyncio.create_task(self._connect(connect, reader, writer)))
+            self._tasks.append(asyncio.create_task(self._connect(port, reader, writer)))
 
         server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
         return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
-    async def _connect(
-        self, connect: Callable[[], Awaitable[Streams]], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        server_reader, server_writer = await connect()
-        await asyncio.gather(self._send(reader, server_writer), self._receive(server_reader, writer))
+    async def _connect(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(self._forward(reader, server_writer), self._forward(server_reader, writer))
 
-    async def _send(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(1 << 18):
-            self.bytes_sent += len(data)
-            await _write(writer, data)
+            self.bytes_forwarded += len(data)
+            writer.write(data)
+            await writer.drain()
         writer.close()
-
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(1 << 18):
-            self.bytes_received += len(data)
-            await _write(writer, data)
-        writer.close()
-
-
-async def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
-    writer.write(data)
-    await writer.drain()

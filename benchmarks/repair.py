@@ -27,7 +27,6 @@ import threading
 import time
 from collections.abc import Coroutine
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -188,10 +187,7 @@ class Cluster:
     async def start(self) -> None:
         """Start both replicas and connect them through the relays."""
         ports = await self._call_both("get_port")
-        endpoints = [
-            await relay.start(partial(asyncio.open_connection, "127.0.0.1", port))
-            for relay, port in zip(self._relays, ports, strict=True)
-        ]
+        endpoints = [await relay.start(port) for relay, port in zip(self._relays, ports, strict=True)]
         for side, endpoint in enumerate(endpoints):
             await self._call(side, "join", endpoint, endpoints)
 
@@ -234,9 +230,9 @@ class Cluster:
         """Change ``differences`` rows, run a repair, and compare the stores."""
         await self.change_rows(kind, differences)
         await self._call_both("update_index")
-        before = sum(relay.bytes_sent + relay.bytes_received for relay in self._relays)
+        before = sum(relay.bytes_forwarded for relay in self._relays)
         repair_result = await self._call(0, "repair")
-        wire_bytes = sum(relay.bytes_sent + relay.bytes_received for relay in self._relays) - before
+        wire_bytes = sum(relay.bytes_forwarded for relay in self._relays) - before
         digests = await self._call_both("compute_digest")
         row_bytes = repair_result["rows_moved"] * (KEY_BYTES + VALUE_BYTES)
         return {

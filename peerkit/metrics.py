@@ -44,7 +44,7 @@ class Metrics:
             ``gossiper_refused_total{reason}``.
     """
 
-    def __init__(self, descriptions: Mapping[str, str] = MappingProxyType({})) -> None:
+    def __init__(self, descriptions: Mapping[str, str]) -> None:
         self._descriptions = dict(descriptions)
         self._gauges: dict[tuple[str, Labels], float] = {}
         self._counters: dict[int, dict[tuple[str, Labels], float]] = {}

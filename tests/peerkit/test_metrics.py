@@ -9,7 +9,7 @@ from peerkit.metrics import Metrics, Sample
 
 
 def test_series_are_identified_by_labels_in_any_order() -> None:
-    metrics = Metrics()
+    metrics = Metrics({})
     metrics.increment("messages_total", kind="syn", direction="sent")
     metrics.increment("messages_total", 2, direction="sent", kind="syn")
     metrics.increment("messages_total", kind='quote " backslash \\ line\n', direction="sent")
@@ -27,7 +27,7 @@ def test_series_are_identified_by_labels_in_any_order() -> None:
 
 
 def test_sources_are_polled_for_each_snapshot_until_removed() -> None:
-    metrics, ages = Metrics(), [1.0, 2.0]
+    metrics, ages = Metrics({}), [1.0, 2.0]
     remove = metrics.add_source(lambda: [Sample("age_seconds", ages.pop(0), (("range", "r"),))])
     assert metrics.snapshot() == [('age_seconds{range="r"}', 1.0)]
     assert metrics.snapshot() == [('age_seconds{range="r"}', 2.0)]
@@ -37,7 +37,7 @@ def test_sources_are_polled_for_each_snapshot_until_removed() -> None:
 
 
 def test_metrics_can_be_exported_with_prometheus_client() -> None:
-    metrics, registry = Metrics(), CollectorRegistry()
+    metrics, registry = Metrics({}), CollectorRegistry()
     metrics.increment("rounds_total", 2, kind="a")
     metrics.increment("rounds_total", kind="b")
     metrics.set("channels", 1.5)

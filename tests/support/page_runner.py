@@ -11,7 +11,6 @@ process for each. All other commands run in a shell. The ``open_page`` fixture c
 from __future__ import annotations
 
 import io
-import os
 import queue
 import re
 import shlex
@@ -23,7 +22,6 @@ import uuid
 from collections.abc import Callable
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import partial
-from string import Template
 from typing import Any, TypeAlias, TypeVar
 
 import pytest
@@ -71,7 +69,7 @@ def _sort_nodes(output: str) -> str:
 
 def _run_shell(command: str, stdin: str = "") -> tuple[int, str]:
     result = subprocess.run(
-        ["/bin/sh", "-c", re.sub(r"^python ", f"{shlex.quote(sys.executable)} ", command)],
+        ["/bin/sh", "-c", command],
         input=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -146,7 +144,6 @@ class PageRunner:
 
     def __init__(self, page: str, monkeypatch: pytest.MonkeyPatch, exit_stack: ExitStack) -> None:
         self._page, self._monkeypatch, self._exit_stack = page, monkeypatch, exit_stack
-        self._status = 0
         self._has_cluster = False
         self.files = find_files(page)
         self.remaining = find_sessions(page)
@@ -167,17 +164,16 @@ class PageRunner:
         self.remaining.remove(step)
         return step
 
-    def run(self, with_text: str, *, exact: bool = False, status: int | None = 0, retry: bool = False) -> str:
+    def run(self, with_text: str, *, exact: bool = False, status: int = 0, retry: bool = False) -> str:
         """Run the first remaining command that contains ``with_text``, check its result, and return its output.
 
-        A ``status`` of None accepts any exit status. With ``retry``, the command is repeated until the cluster has
-        reached the state that the page shows.
+        With ``retry``, the command is repeated until the cluster has reached the state that the page shows.
         """
         command, documented = self.take(with_text)
 
         def check() -> str:
             actual_status, output = self.execute(command)
-            assert status in (None, actual_status), output
+            assert actual_status == status, output
             assert_output_matches(_sort_nodes(self.substitute(documented)), _sort_nodes(output), exact=exact)
             return output
 
@@ -188,8 +184,7 @@ class PageRunner:
         if loop := re.fullmatch(r"for n in (.+); do (.+); done", command):
             results = [self.execute(loop[2].replace("$n", value)) for value in loop[1].split()]
             return max(status for status, _ in results), "".join(output for _, output in results)
-        self._status, output = self._execute_simple_command(self.substitute(command))
-        return self._status, output
+        return self._execute_simple_command(self.substitute(command))
 
     def start(self, command: str) -> Script:
         """Start ``python FILE ...`` for one of the page's programs, which is stopped at the end of the test."""
@@ -210,18 +205,16 @@ class PageRunner:
         self._has_cluster = True
 
     def _execute_simple_command(self, command: str) -> tuple[int, str]:
-        if command == "echo $?":
-            return 0, f"{self._status}\n"
-        head, _, pipeline = command.partition(" || ")[0].partition(" | ")
+        head, _, pipeline = command.partition(" | ")
         program, *arguments = shlex.split(head.removeprefix("export "))
         if assignment := re.fullmatch(r"(\w+)=(.*)", program):
             self._monkeypatch.setenv(assignment[1], assignment[2])
             return 0, ""
-        if program == "python" and arguments[0] in self.files:
+        if program == "python":
             return 0, self.start(command).wait()
         if program not in _PROGRAMS:
             return _run_shell(command)
-        status, output = self._run_program(program, [Template(word).substitute(os.environ) for word in arguments])
+        status, output = self._run_program(program, arguments)
         return _run_shell(pipeline, output) if pipeline and not status else (status, output)
 
     def _run_program(self, program: str, arguments: list[str]) -> tuple[int, str]:
