@@ -71,3 +71,12 @@ def test_json_format_writes_one_object_per_record(capsys: pytest.CaptureFixture[
     )
     assert exception_record["exception"].endswith("ValueError: no\nsuch thing")
     assert exit_record["message"] == "/nowhere/node.toml: No such file or directory"
+
+
+def test_error_message_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    @click.command()
+    def fail() -> None:
+        raise click.ClickException("a\x1b[2J\rb")
+
+    assert run_command(fail, "node", []) == 1
+    assert capsys.readouterr().err == "node: a\\x1b[2J\\x0db\n"
