@@ -18,7 +18,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
-from weakref import WeakSet
 
 from peerkit.logs import get_logger
 
@@ -39,8 +38,6 @@ _DESCRIPTORS_MAX: Final = 65_536
 
 #: The addresses on which this process listens, by the ``id`` of their owner.
 _addresses: Final[dict[int, frozenset[Address]]] = {}
-#: The sockets that were opened in Python, and so need not be searched for.
-_sockets: Final[WeakSet[socket.socket]] = WeakSet()
 #: The reason why gRPC's fork handlers are active. The next fork removes and logs it.
 _pending_warnings: Final[list[str]] = []
 _is_grpc_initialized = False
@@ -99,11 +96,6 @@ def register_listener(owner: object, address: Address) -> None:
     _addresses[id(owner)] = _addresses.get(id(owner), frozenset()) | {_normalize(address)}
 
 
-def drop_in_children(open_socket: socket.socket) -> None:
-    """Make forked children drop ``open_socket``, for as long as it is open."""
-    _sockets.add(open_socket)
-
-
 def unregister_listeners(owner: object, address: Address | None = None) -> None:
     """Forget one address of ``owner``, or all of them, because the application may listen there next."""
     if address is None:
@@ -142,9 +134,6 @@ def _get_local_address(descriptor: int) -> Address | None:
 
 def _drop_inherited_sockets() -> None:
     """Drop the node's sockets in a new child. It inspects the descriptors, so it finds even the newest connection."""
-    while _sockets:
-        if (descriptor := _sockets.pop().fileno()) >= 0:
-            _replace_with_null(descriptor)
     addresses = frozenset[Address]().union(*_addresses.values())
     if not addresses:
         return

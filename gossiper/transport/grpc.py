@@ -46,12 +46,10 @@ from peerkit.rpc.channels import (
     is_cancelling,
     listen,
     new_server,
-    resolve_listen_host,
     stop_server,
 )
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
-from peerkit.tls.notices import Notices
 from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
@@ -186,7 +184,6 @@ class GrpcTransport:
         self._tls = tls
         self._watch_calls: set[grpc.aio.UnaryStreamCall[bytes, bytes]] = set()
         self._server: grpc.aio.Server | None = None
-        self._notices: Notices | None = None
         self._channels = Channels(
             tls, _PeerChannel, channels_max=limits.CHANNELS_MAX, get_aliases=get_aliases, **_CHANNEL_OPTIONS
         )
@@ -226,8 +223,6 @@ class GrpcTransport:
                 service(server)
             bound_endpoint = await self._bind(server)
             await server.start()
-            host, port = parse_endpoint(bound_endpoint)
-            self._notices = Notices(await resolve_listen_host(host, port), port)
         except ListenError as error:
             await stop_server(server, 0.0)
             raise LocalStateError(str(error)) from None
@@ -263,8 +258,6 @@ class GrpcTransport:
         """
         self._running = False
         self._coder.abort_streams()
-        if self._notices is not None:
-            self._notices.close()
         for call in self._watch_calls:
             call.cancel()
         async with self._stop_lock:
@@ -363,8 +356,6 @@ class GrpcTransport:
         try:
             return await channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
         except UntrustedPeerError as error:
-            if self._notices is not None:
-                self._notices.send(*error.cause.server)
             raise TransportError(str(error.cause), reason=UNTRUSTED, retriable=False) from None
         except grpc.aio.AioRpcError as error:
             raise make_error(peer, error.code(), error.details() or "") from None

@@ -570,7 +570,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
         return _listen_on_unix_socket(server, port)
     if tls is not None and server not in _authorizing_servers:
         raise ListenError("this server would not check roles or the deny list; create it with new_server(tls=...)")
-    addresses = await resolve_listen_host(host, port)
+    addresses = await _resolve_listen_host(host, port)
     try:
         if tls is not None:
             for address in addresses:  # Even localhost may resolve to another address.
@@ -650,7 +650,7 @@ async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:
         await asyncio.sleep(0)
 
 
-async def resolve_listen_host(host: str, port: int) -> list[str]:
+async def _resolve_listen_host(host: str, port: int) -> list[str]:
     """Return all IP addresses of ``host``, which may itself be an IP address."""
     if ":" in host or host.replace(".", "").isdigit():
         return [host.strip("[]")]

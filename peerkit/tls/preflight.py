@@ -57,15 +57,7 @@ class PreflightError(Exception):
 
 
 class HandshakeError(PreflightError):
-    """The server is running, but its credentials do not match ours. Trying again would not help.
-
-    Attributes:
-        server: The IP address and the port of that server.
-    """
-
-    def __init__(self, message: str, server: tuple[str, int]) -> None:
-        super().__init__(message)
-        self.server = server
+    """The server is running, but its credentials do not match ours. Trying again would not help."""
 
 
 class PlaintextPeerError(HandshakeError):
@@ -181,11 +173,8 @@ async def check_plaintext_server(endpoint: str, timeout_seconds: float) -> None:
             _, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context)
     except OSError:
         return  # The server may be stopping, or overloaded.
-    server = writer.get_extra_info("peername")
     writer.transport.abort()
-    if server is not None:
-        message = "the peer uses TLS, not plaintext; both sides need a secret, or both must set `plaintext`"
-        raise HandshakeError(message, server[:2])
+    raise HandshakeError("the peer uses TLS, not plaintext; both sides need a secret, or both must set `plaintext`")
 
 
 async def _resolve(host: str, port_text: str) -> tuple[list[str], int]:
@@ -247,13 +236,13 @@ class _Handshake:
             finally:
                 writer.transport.abort()
         except TlsError as error:
-            raise HandshakeError(f"the peer's certificate was rejected: {error}", server) from None
+            raise HandshakeError(f"the peer's certificate was rejected: {error}") from None
         except ssl.SSLCertVerificationError as error:
             problem = f"the peer's certificate was rejected: {error.verify_message}"
         except ssl.SSLError as error:
             if error.reason in _PLAINTEXT_REASONS:
                 message = "the peer uses plaintext, not TLS; both sides need a secret, or both must set `plaintext`"
-                raise PlaintextPeerError(message, server) from None
+                raise PlaintextPeerError(message) from None
             problem = f"the TLS handshake failed ({error.reason}); {_TRUST_ADVICE}"
         except OSError as error:
             raise PreflightError(os.strerror(error.errno) if error.errno else "the connection was reset") from None
@@ -262,7 +251,7 @@ class _Handshake:
             if time.monotonic() - started_at >= SERVER_HANDSHAKE_SECONDS:
                 raise PreflightError("the TLS handshake was too slow for the peer")
             problem = f"the peer closed the connection; {_TRUST_ADVICE}"
-        raise HandshakeError(tls.explain_mismatch(problem), server)
+        raise HandshakeError(tls.explain_mismatch(problem))
 
     def _check(self, certificate: bytes) -> None:
         if reason := self.tls.find_rejection(certificate, (NODE,)):

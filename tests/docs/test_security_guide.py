@@ -35,8 +35,8 @@ def guide(open_page: OpenPage, monkeypatch: pytest.MonkeyPatch) -> PageRunner:
 
 
 @contextmanager
-def run_node(guide: PageRunner, host: str, *options: str, tls: str = "") -> Iterator[Path]:
-    """Run the page's ``kvstore serve`` for ``host``, with ``tls`` in place of the secret if given. Yield its log."""
+def run_node(guide: PageRunner, host: str, *options: str, tls: str = "") -> Iterator[None]:
+    """Run the page's ``kvstore serve`` for ``host``, with ``tls`` in place of the secret if given."""
     (command,) = find_code_blocks(PAGE, "sh")
     command = command.replace("\\\n", "").replace("$HOST", host).replace("--data-dir data", f"--data-dir {host}")
     if tls:
@@ -45,18 +45,17 @@ def run_node(guide: PageRunner, host: str, *options: str, tls: str = "") -> Iter
     log = Path(f"{host}.log")
     with log.open("w") as output, subprocess.Popen(arguments, stdout=output, stderr=output) as process:
         try:
-            yield log
+            yield
         finally:
             process.terminate()
 
 
-def test_three_hosts_share_a_secret_and_report_a_mismatch(
-    guide: PageRunner, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., None]
-) -> None:
+def test_three_hosts_share_a_secret_and_report_a_mismatch(guide: PageRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     guide.run("gossiper secret > secret")
     assert Path("secret").stat().st_mode & 0o077 == 0
     with ExitStack() as exit_stack:
-        first_log, *_ = (exit_stack.enter_context(run_node(guide, host)) for host in HOSTS)
+        for host in HOSTS:
+            exit_stack.enter_context(run_node(guide, host))
         for command in ("kvstore put", "export", "kvstore get", "nodetool"):
             guide.run(command, retry=True)
 
@@ -66,9 +65,9 @@ def test_three_hosts_share_a_secret_and_report_a_mismatch(
         # The parentheses start a real process, whose output also has the warnings that pytest would capture.
         assert_output_matches(documented, guide.execute(f"({command})")[1])
         join = "gossiper run --cluster-name kvstore --listen 10.0.0.4:7000 --seed 10.0.0.1:7000"
-        assert guide.execute(f"{join} --secret-file other-secret")[0] == 1
-        (warning,) = find_code_blocks(PAGE, "text")
-        eventually(lambda: guide.substitute(warning) in first_log.read_text(), "the seed has logged it", WAIT_SECONDS)
+        status, output = guide.execute(f"{join} --secret-file other-secret")
+        assert status == 1
+        assert "another secret" in output
 
 
 def test_node_without_a_secret_does_not_listen_beyond_loopback(guide: PageRunner) -> None:

@@ -31,7 +31,6 @@ from gossiper_tools.kvstore.cli import main as run_kvstore
 from gossiper_tools.kvstore.config import load_config
 from gossiper_tools.kvstore.errors import KvStoreError, UnreachableError
 from peerkit.settings import SettingsError
-from peerkit.tls.notices import NOTICE
 from peerkit.tls.secret import KeyMaterial
 
 if TYPE_CHECKING:
@@ -390,31 +389,16 @@ assert [worker.exitcode for worker in workers] == [0, 0, 0]
 
 
 @pytest.mark.slow
-def test_forked_child_drops_the_udp_socket() -> None:
-    run_script("""
-import os, socket
+def test_member_opens_no_udp_port() -> None:
+    script = """
+from pathlib import Path
 from gossiper import Gossiper
 
-def is_free(port):
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
-
-parent_end, child_end = socket.socketpair()
-with Gossiper("shop", listen="127.0.0.1:0") as member:
-    port = int(member.endpoint.rpartition(":")[2])
-    if os.fork() == 0:
-        parent_end.close()
-        child_end.send(b"x")
-        child_end.recv(1)  # until the parent exits
-        os._exit(0)
-    parent_end.recv(1)
-    assert not is_free(port)
-assert is_free(port)
-""")
+with Gossiper("shop", listen="127.0.0.1:0") as seed, Gossiper("shop", listen="127.0.0.1:0", seeds=[seed.endpoint]):
+    tables = [path.read_text().splitlines()[1:] for path in Path("/proc/net").glob("udp*")]
+assert tables and not any(tables), tables
+"""
+    subprocess.run([*require_isolation(), sys.executable, "-c", script], timeout=WAIT_SECONDS, check=True)
 
 
 def test_certificates_are_valid_whatever_the_clock_shows() -> None:
@@ -455,50 +439,17 @@ def test_all_versions_derive_the_same_authority() -> None:
         pytest.param({"secret": SECRET}, {"plaintext": True}, id="plaintext caller"),
     ],
 )
-async def test_mismatch_fails_without_a_timeout_and_both_sides_log_one_line(
+async def test_mismatch_fails_without_a_timeout_and_the_caller_logs_one_line(
     start: Start, server: dict[str, Any], caller: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     member = await start(**server)
     with pytest.raises(JoinError, match="secret") as error:
-        await start(member.endpoint, listen="127.0.0.2:0", **caller)
+        await start(member.endpoint, **caller)
 
-    await wait_until(lambda: list_warnings(caplog, "127.0.0.2:"))
-    (server_line,) = list_warnings(caplog, "127.0.0.2:")
     (caller_line,) = list_warnings(caplog, member.endpoint)
-    assert "secret" in server_line
     assert "secret" in caller_line
-    assert "\n" not in server_line + caller_line + str(error.value)
+    assert "\n" not in caller_line + str(error.value)
     assert len(member.members()) == 1
-
-
-@pytest.mark.slow
-def test_flood_of_datagrams_neither_fills_the_log_nor_disturbs_the_node() -> None:
-    script = f"""
-import logging, socket, time
-from gossiper import Gossiper
-
-records = []
-handler = logging.Handler(logging.WARNING)
-handler.emit = lambda record: records.append(record.getMessage())
-logging.root.addHandler(handler)
-settings = dict(listen="127.0.0.1:0", interval_seconds=0.1)
-with Gossiper("shop", **settings) as target, Gossiper("shop", seeds=[target.endpoint], **settings) as peer:
-    address, started_at = ("127.0.0.1", int(target.endpoint.rpartition(":")[2])), time.monotonic()
-    for number in range(20_000):
-        with socket.socket(type=socket.SOCK_DGRAM) as sender:
-            sender.bind((f"127.1.{{number // 250}}.{{number % 250 + 1}}", 0))
-            for data in ({NOTICE!r}, b"", b"forged line" * 100):
-                sender.sendto(data, address)
-    peer.publish({{"after": "flood"}})
-    while not target.members(where={{"after": "flood"}}):
-        time.sleep(0.05)
-    assert peer.is_alive(target.endpoint)
-    lines = [line for line in records if "127.1." in line]
-    assert 1 <= len(lines) <= 2 + 5 * (time.monotonic() - started_at), lines
-    assert not any("forged" in line for line in records)
-"""
-    command = [*require_isolation(), sys.executable, "-c", script]
-    subprocess.run(command, timeout=WAIT_SECONDS, check=True)
 
 
 # -- the secret is never shown ----------------------------------------------------------------------------------------

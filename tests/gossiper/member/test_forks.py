@@ -78,8 +78,6 @@ def test_child_of_a_killed_parent_keeps_no_port_connection_or_lock(host: str, tm
                 pass
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(address)
-        with socket.socket(type=socket.SOCK_DGRAM) as notices:
-            notices.bind(address)
         with Gossiper(GossipConfig(cluster_name="c", listen=endpoint, seeds=(endpoint,), data_dir=tmp_path)):
             pass
 
