@@ -14,8 +14,6 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from peerkit.rpc.safe_parse import get_request_parser
-
 #: The context methods that perform network I/O, and must therefore run in the server's event loop.
 _ASYNC_METHODS: Final = frozenset({"abort", "send_initial_metadata"})
 #: The context methods that perform no I/O. They are safe to call from another thread, even after the call has finished.
@@ -148,7 +146,7 @@ class _RelayedContext:
 
 async def _handle_call(method: Any, data: Any, context: _RelayedContext) -> bytes | None:
     """Run the application's handler. Return the serialized response, or None if the responses were streamed."""
-    parse, serialize = get_request_parser(method), method.response_serializer or bytes
+    parse, serialize = method.request_deserializer or bytes, method.response_serializer or bytes
 
     async def iter_requests() -> AsyncIterator[Any]:
         while (message := await context.read()) is not grpc.aio.EOF:

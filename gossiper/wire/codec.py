@@ -63,7 +63,6 @@ from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject
 from gossiper.wire.user_events import decode_user_events, encode_user_event
 from gossiper.wire.views import decode_view_reply, encode_view_reply
-from peerkit.rpc.safe_parse import parse
 
 #: The label of each message type in metrics and logs.
 KINDS: Final[dict[type[Message], str]] = {
@@ -441,7 +440,7 @@ def _parse(message_type: type[_P], data: bytes) -> _P:
     if len(data) > limits.MESSAGE_BYTES_MAX:
         reject("too_large", f"the message has {len(data)} bytes, but the limit is {limits.MESSAGE_BYTES_MAX}")
     try:
-        return parse(message_type, data)
+        return message_type.FromString(data)
     except DecodeError:
         raise PeerProtocolError(
             "malformed", f"cannot parse {len(data)} bytes as {message_type.DESCRIPTOR.name}"

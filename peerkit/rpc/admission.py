@@ -1,12 +1,7 @@
-"""Implements admission control for gRPC servers: authorization, limits on concurrent reads, and request validation.
+"""Implements admission control for gRPC servers: authorization, a limit on concurrent calls, and request validation.
 
-By default, gRPC buffers the requests of all callers concurrently, at up to 4 MB each, and logs a traceback for each
-request that is not valid protobuf. This module reads only a few requests at a time. Flow control holds the others at
-their senders, except for the first 64 kB of each.
-
-A connection is *unverified* until one of its calls succeeds, and becomes unverified again after a large malformed
-request. Unverified connections share a separate, smaller read limit. This bounds the memory that they can use, and
-keeps them from delaying established peers.
+A call is authorized and counted before its request is read. A request that is missing or is not valid protobuf is
+rejected with a rate-limited log line, where gRPC would log a traceback for each.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ import urllib.parse
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Final, cast
 
 import grpc
@@ -29,42 +24,16 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.safe_parse import get_request_parser
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.identity import OPERATOR
 
-#: The maximum number of concurrent reads per method. Small requests are already buffered, so they rarely wait.
-READS_MAX: Final = 4
-#: The maximum number of concurrent reads from unverified connections, across all methods.
-UNVERIFIED_READS_MAX: Final = 2
-#: The maximum number of verified connections to remember. Beyond this, the oldest becomes unverified again.
-_VERIFIED_CONNECTIONS_MAX: Final = 4_096
-#: The time after which a read must make way if other calls are waiting.
-SLOW_READ_SECONDS: Final = 0.1
-#: The number of slow reads per method that continue outside the limit, if they are from verified connections. A peer
-#: behind a slow link needs seconds for a large request, and would never succeed. Any other slow read is aborted.
-SLOW_READS_MAX: Final = 8
-#: The extra delay before aborting a read, in case the request has arrived while this process was stalled.
-_ABORT_GRACE_SECONDS: Final = 0.02
-#: The size up to which a request does not count against the byte budget.
-SMALL_REQUEST_BYTES_MAX: Final = 64 * 1024
-#: The total size of the large requests that one method handles concurrently. Further large requests wait.
-LARGE_REQUESTS_BUDGET_BYTES: Final = 8 * 1024 * 1024
-#: How long to reject large requests from a host's unverified connections after it sent a large malformed one.
-#: Validating such a request takes up to 0.1 s.
-PENALTY_SECONDS: Final = 1.0
-_PENALIZED_HOSTS_MAX: Final = 1_000
 #: The maximum number of callers' certificates to cache.
 _CERTIFICATE_CACHE_SIZE: Final = 4_096
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
-_MALFORMED_STATUS: Final = grpc.StatusCode.INVALID_ARGUMENT
-_RETRY_STATUS: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 #: A callback that receives the full name of a method, such as ``/antientropy.v1.RepairPeerService/Push``.
 OnMalformed = Callable[[str], None]
-#: A coroutine function that aborts a call with a status, and always raises.
-_Abort = Callable[[], Coroutine[Any, Any, None]]
 #: A coroutine function that handles a call, given its request and its context.
 _Behavior = Callable[[Any, Any], Coroutine[Any, Any, Any]]
 
@@ -247,7 +216,7 @@ class _AuthorizingService(grpc.GenericRpcHandler):
 
 
 class AdmissionInterceptor(grpc.aio.ServerInterceptor):
-    """A server interceptor that authorizes callers and limits the resources that their requests use.
+    """A server interceptor that authorizes callers, limits concurrent calls, and rejects malformed requests.
 
     Args:
         calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
@@ -262,11 +231,6 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         self._authorizer = authorizer
         self._on_malformed = on_malformed
         self._log_limiter = LogLimiter()
-        self._penalized_until: dict[str, float] = {}
-        """The monotonic time at which the penalty of each host ends."""
-        self._verified_connections: dict[str, None] = {}
-        """The verified connections, oldest first."""
-        self._unverified_read_limiter = _ReadLimiter(UNVERIFIED_READS_MAX)
         self._methods: dict[str, Any] = {}
         """The wrapped handler of each method that has been called."""
 
@@ -286,97 +250,62 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
     def _wrap_method(self, name: str, method: Any) -> Any:
         """Return a handler that applies admission control and then calls ``method``."""
-        service, budget = name.rpartition("/")[0], _ByteBudget()
+        service = name.rpartition("/")[0]
         handler = next(handler for kind in _RPC_KINDS if (handler := getattr(method, kind)) is not None)
-        parse = get_request_parser(method)
-        verified_queue, unverified_queue = (
-            _ReadQueue(_ReadLimiter(READS_MAX), budget, slow_reads_max=SLOW_READS_MAX),
-            _ReadQueue(self._unverified_read_limiter, budget, slow_reads_max=0),
-        )
+        parse = method.request_deserializer or bytes
+        is_generator = inspect.isasyncgenfunction(handler)
 
-        def finish_call(context: Any) -> None:
-            self._active_call_counts[service] -= 1
-            budget.release(context)
-
-        async def read(context: Any) -> Any:
-            """Return the first request of a call, or EOF if its request stream is empty."""
-            is_unverified = context.peer() not in self._verified_connections
-            abort = partial(self._reject, name, context, "timed out reading the request; try again", _RETRY_STATUS)
-            data = await (unverified_queue if is_unverified else verified_queue).read(context, abort)
-            if data is grpc.aio.EOF and not method.request_streaming:
+        async def read_request(context: Any) -> Any:
+            data = await context.read()
+            if data is grpc.aio.EOF:
                 await self._reject(name, context, "the request is missing or too large")
-            if is_unverified and context in budget and self._is_penalized(context.peer()):
-                await self._reject(name, context, "a recent request was malformed; retry in 1 s", _RETRY_STATUS)
-            return data
+            return parse(data)
 
         async def iter_requests(context: Any) -> AsyncIterator[Any]:
-            data = [await read(context)]
-            while data != [grpc.aio.EOF]:
-                yield parse(data.pop())  # Drop our reference to the bytes while the handler runs.
-                budget.release(context)
-                data = [await context.read()]
+            while (data := await context.read()) is not grpc.aio.EOF:
+                yield parse(data)
+
+        async def run_handler(context: Any) -> Any:
+            request = iter_requests(context) if method.request_streaming else await read_request(context)
+            if not is_generator:
+                return await handler(request, context)
+            async with aclosing(handler(request, context)) as responses:
+                async for response in responses:
+                    await context.write(response)
+            return None
 
         async def handle_call(_: object, context: Any) -> Any:
             await self._admit(service, context)
             try:
-                response = await handler(
-                    iter_requests(context) if method.request_streaming else parse(await read(context)), context
-                )
+                return await run_handler(context)
             except Exception as error:
-                await self._handle_failure(name, context, error, is_large_request=context in budget)
-                raise
-            else:
-                self._mark_verified(context.peer())
-                return response
-            finally:
-                finish_call(context)
-
-        async def handle_generator_call(_: object, context: Any) -> None:
-            await self._admit(service, context)
-            try:
-                request = iter_requests(context) if method.request_streaming else parse(await read(context))
-                async with aclosing(handler(request, context)) as responses:
-                    async for response in responses:
-                        budget.release(context)
-                        self._mark_verified(context.peer())
-                        await context.write(response)
-            except Exception as error:
-                await self._handle_failure(name, context, error, is_large_request=context in budget)
+                await self._handle_failure(name, context, error)
                 raise
             finally:
-                finish_call(context)
+                self._active_call_counts[service] -= 1
 
-        behavior = handle_generator_call if inspect.isasyncgenfunction(handler) else handle_call
-        return self._make_handler(method, behavior)
+        return self._make_handler(method, handle_call)
 
     def _make_handler(self, method: Any, behavior: _Behavior) -> Any:
         if self._authorizer is not None:
             behavior = self._authorizer.wrap(behavior)
+        # gRPC would read a unary request before the caller is admitted, and would not report an empty call.
         make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
         )
         return make_handler(behavior, None, method.response_serializer)
-
-    def _is_penalized(self, connection: str) -> bool:
-        return time.monotonic() < self._penalized_until.get(get_peer_host(connection), 0.0)
-
-    def _mark_verified(self, connection: str) -> None:
-        self._verified_connections[connection] = None
-        if len(self._verified_connections) > _VERIFIED_CONNECTIONS_MAX:
-            del self._verified_connections[next(iter(self._verified_connections))]
 
     async def _admit(self, service: str, context: Any) -> None:
         if self._authorizer is None and context.peer_identities() and not _is_owner_socket(context):
             reason = "the server cannot check certificates; pass tls to new_server"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
         if self._active_call_counts[service] >= self._calls_max:
-            await context.abort(_RETRY_STATUS, f"too many concurrent calls (limit: {self._calls_max}); try again")
+            reason = f"too many concurrent calls (limit: {self._calls_max}); try again"
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
         self._active_call_counts[service] += 1
 
-    async def _handle_failure(self, name: str, context: Any, error: BaseException, *, is_large_request: bool) -> None:
+    async def _handle_failure(self, name: str, context: Any, error: BaseException) -> None:
         """Clean up after a failed call, and reject it if its request could not be parsed.
-
-        If the request was both large and malformed, the connection becomes unverified and its host is penalized.
 
         Raises:
             CancelledError: If the caller has disconnected.
@@ -385,134 +314,14 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         while cause is not None:  # The frames would keep the request alive until the next garbage collection.
             traceback.clear_frames(cause.__traceback__)
             cause = cause.__context__
-        # Depending on the gRPC version, code() returns either the status or its numeric value.
-        if is_large_request and (
-            isinstance(error, DecodeError) or context.code() in {_MALFORMED_STATUS, _MALFORMED_STATUS.value[0]}
-        ):
-            self._verified_connections.pop(context.peer(), None)
-            if len(self._penalized_until) >= _PENALIZED_HOSTS_MAX:
-                self._penalized_until.clear()
-            self._penalized_until[get_peer_host(context.peer())] = time.monotonic() + PENALTY_SECONDS
         if type(error).__name__ == "ExecuteBatchError":  # The caller disconnected, and gRPC would log a traceback.
             raise asyncio.CancelledError from None
         if isinstance(error, DecodeError):
             await self._reject(name, context, "the request is not a valid protobuf message for this method")
 
-    async def _reject(self, name: str, context: Any, reason: str, status: grpc.StatusCode = _MALFORMED_STATUS) -> None:
+    async def _reject(self, name: str, context: Any, reason: str) -> None:
         self._on_malformed(name)
         self._log_limiter.log(
             logger, logging.WARNING, name, "rejected a call to %s from %s: %s", name, context.peer(), reason
         )
-        await context.abort(status, reason)
-
-
-class _ReadQueue:
-    """A queue of calls waiting to read a request. Each method has one for verified and one for unverified callers."""
-
-    def __init__(self, limiter: _ReadLimiter, budget: _ByteBudget, *, slow_reads_max: int) -> None:
-        self._limiter = limiter
-        self._slow_reads_max = slow_reads_max
-        self._slow_reads: set[Any] = set()
-        """The contexts of the reads that have given up their slot."""
-        self._budget = budget
-        # Admit one extra call. It waits in the read limiter, which then starts to abort slow reads.
-        self._slots = asyncio.Semaphore(limiter.reads_max + 1)
-
-    async def read(self, context: Any, abort: _Abort) -> Any:
-        """Return the first request of a call, or EOF. If the request is large, wait until it fits the byte budget."""
-        await self._slots.acquire()
-        try:
-            data = await self._limiter.read(context, abort, partial(self._set_aside, context))
-            if data is not grpc.aio.EOF and len(data) > SMALL_REQUEST_BYTES_MAX:
-                await self._budget.reserve(context, len(data))
-            return data
-        finally:
-            if context in self._slow_reads:
-                self._slow_reads.remove(context)
-            else:
-                self._slots.release()
-
-    def _set_aside(self, context: Any) -> bool:
-        """Let a slow read continue without its slot. Return False if too many already do."""
-        if len(self._slow_reads) >= self._slow_reads_max:
-            return False
-        self._slow_reads.add(context)
-        self._slots.release()
-        return True
-
-
-class _ReadLimiter:
-    """A concurrency limiter for reads. It sets slow reads aside or aborts them while other calls are waiting."""
-
-    def __init__(self, reads_max: int) -> None:
-        self.reads_max = reads_max
-        self._slots = asyncio.Semaphore(reads_max)
-        self._waiter_count = 0
-        self._is_check_scheduled = False
-        self._active_reads: dict[Any, tuple[_Abort, Callable[[], bool]]] = {}
-        """The functions that abort and set aside each read that has a slot, keyed by the call's context."""
-        self._abort_tasks: dict[Any, asyncio.Task[None]] = {}
-
-    async def read(self, context: Any, abort: _Abort, set_aside: Callable[[], bool]) -> Any:
-        """Return the first request of a call, or EOF.
-
-        If the read blocks other calls for too long, ``set_aside`` is called, and ``abort`` if that returns False. The
-        read itself is never cancelled, because grpc.aio leaks cancelled reads
-        (https://github.com/grpc/grpc/issues/43360).
-        """
-        self._waiter_count += 1
-        try:
-            if self._slots.locked() and not self._is_check_scheduled:
-                self._check_slow_reads(set())
-            await self._slots.acquire()
-        finally:
-            self._waiter_count -= 1
-        self._active_reads[context] = (abort, set_aside)
-        try:
-            return await context.read()
-        finally:
-            if self._active_reads.pop(context, None) or context in self._abort_tasks:
-                self._slots.release()
-            if context in self._abort_tasks:
-                await self._abort_tasks.pop(context)
-
-    def _check_slow_reads(self, previous_reads: set[Any]) -> None:
-        """Evict the reads that were already in progress at the previous check, and check again if calls are waiting."""
-        loop = asyncio.get_running_loop()
-        for context in previous_reads.intersection(self._active_reads):
-            loop.call_later(_ABORT_GRACE_SECONDS, self._evict_read, context)
-        self._is_check_scheduled = self._waiter_count > 0
-        if self._is_check_scheduled:
-            loop.call_later(SLOW_READ_SECONDS, self._check_slow_reads, set(self._active_reads))
-
-    def _evict_read(self, context: Any) -> None:
-        if context in self._active_reads:
-            abort, set_aside = self._active_reads.pop(context)
-            if set_aside():
-                self._slots.release()
-            else:
-                self._abort_tasks[context] = asyncio.create_task(abort())
-
-
-class _ByteBudget:
-    """A limit on the total size of the large requests that one method handles concurrently."""
-
-    def __init__(self) -> None:
-        self._reserved_bytes: dict[Any, int] = {}
-        """The size of each admitted request, keyed by the call's context."""
-        self._release_event = asyncio.Event()
-
-    def __contains__(self, context: Any) -> bool:
-        return context in self._reserved_bytes
-
-    async def reserve(self, context: Any, size_bytes: int) -> None:
-        """Wait until ``size_bytes`` fit in the budget, and reserve them for the call."""
-        while self._reserved_bytes and sum(self._reserved_bytes.values()) + size_bytes > LARGE_REQUESTS_BUDGET_BYTES:
-            self._release_event.clear()
-            await self._release_event.wait()
-        self._reserved_bytes[context] = size_bytes
-
-    def release(self, context: Any) -> None:
-        """Release the call's reservation, if it has one."""
-        if self._reserved_bytes.pop(context, 0):
-            self._release_event.set()
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)

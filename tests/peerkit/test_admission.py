@@ -1,4 +1,4 @@
-"""Tests for admission control: malformed messages are rejected, and large messages share a byte budget."""
+"""Tests for admission control: malformed messages are rejected, and bursts of large messages are accepted."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ import pytest
 from certificates import open_raw_channel
 
 from antientropy.v1 import repair_pb2, repair_pb2_grpc
-from peerkit.rpc.admission import LARGE_REQUESTS_BUDGET_BYTES, READS_MAX, SLOW_READS_MAX, UNVERIFIED_READS_MAX
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.health import add_health_and_reflection
 from peerkit.tls.credentials import Tls, load_user_tls
 
 MALFORMED_MESSAGE = b"\xff\xff\xff\xff noise"
+LARGE_REQUEST = repair_pb2.CompareRequest(keyspace="x" * 1_000_000).SerializeToString()
+BURST_CALLS = 32
 COMPARE = "/antientropy.v1.RepairPeerService/Compare"
 FETCH = "/antientropy.v1.RepairPeerService/Fetch"
 PUSH = "/antientropy.v1.RepairPeerService/Push"
@@ -36,8 +37,6 @@ class FakeServicer:
 
     async def Compare(self, request: Any, context: Any) -> Any:  # noqa: N802 - generated name
         self.requests.append(request)
-        if getattr(request, "owner", ""):
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no such owner")
         if getattr(request, "keyspace", ""):
             await self.can_respond.wait()
         return repair_pb2.CompareResponse()
@@ -139,13 +138,8 @@ async def test_client_disconnect_is_not_logged(harness: Harness, caplog: pytest.
     assert not caplog.messages
 
 
-async def test_idle_calls_of_one_service_do_not_starve_other_services(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_calls_of_one_service_do_not_starve_other_services(harness: Harness) -> None:
     """A service still responds while another service has more idle calls than the server's limit."""
-    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)  # Aborting them would also make room.
-    compare: Any = harness.channel.unary_unary(COMPARE)
-    await compare(b"", timeout=10)  # Unverified connections share one read limit among all services.
 
     async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
@@ -163,84 +157,24 @@ async def test_idle_calls_of_one_service_do_not_starve_other_services(
         call.cancel()
 
 
-@pytest.mark.parametrize(
-    ("payload", "expected_error"),
-    [
-        (b"\xff" * 100_000, "protobuf"),
-        (repair_pb2.CompareRequest(owner="x" * 100_000).SerializeToString(), "no such owner"),
-    ],
-    ids=["malformed", "rejected by the service"],
-)
-async def test_sender_of_large_invalid_messages_is_throttled_without_blocking_others(
-    harness: Harness, payload: bytes, expected_error: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Only the offending sender is throttled. A large message costs far more to read than to send."""
-    monkeypatch.setattr("peerkit.rpc.admission.PENALTY_SECONDS", 60.0)
-    async with open_raw_channel(harness.address, harness.tls) as channel:
-        compare: Any = harness.channel.unary_unary(COMPARE)
-        peer: Any = channel.unary_unary(COMPARE)
-        for call in (compare, peer):
-            await call(b"", timeout=10)
-        for details in expected_error, "retry":
-            with pytest.raises(grpc.aio.AioRpcError, match=details):
-                await compare(payload, timeout=10)
-        assert await peer(repair_pb2.CompareRequest(keyspace="x" * 100_000).SerializeToString(), timeout=10) == b""
-        assert await compare(b"", timeout=10) == b""
-
-
-async def test_new_connections_share_a_read_limit_without_blocking_known_peers(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
-    peer: Any = harness.channel.unary_unary(COMPARE)
-    await peer(b"", timeout=10)
-    async with open_raw_channel(harness.address, harness.tls) as channel:
-        new_connection: Any = channel
-        slow_calls = [new_connection.stream_unary(PUSH)(timeout=60) for _ in range(UNVERIFIED_READS_MAX)]
-        await asyncio.gather(*(call.wait_for_connection() for call in slow_calls))
-        for _ in range(20):
-            assert await peer(b"", timeout=10) == b""
-        queued_call = asyncio.ensure_future(new_connection.unary_unary(COMPARE)(b"", timeout=60))
-        for _ in range(20):
-            assert await peer(b"", timeout=10) == b""
-        assert not queued_call.done()
-        for call in slow_calls:
-            await call.done_writing()
-        assert await queued_call == b""
-
-
-@pytest.mark.parametrize("excess", [0, READS_MAX])
-async def test_slow_requests_of_known_peers_neither_fail_nor_block_others(harness: Harness, excess: int) -> None:
-    """Only the slow reads beyond a limit are aborted, so that their memory stays bounded."""
-    push: Any = harness.channel.stream_unary(PUSH)
-    await push(iter([b""]), timeout=10)
-    slow_calls = [push(timeout=60) for _ in range(SLOW_READS_MAX + excess)]
-    await asyncio.gather(*(call.wait_for_connection() for call in slow_calls))
-    for _ in range(20):
-        assert await push(iter([b""]), timeout=10) == b""
-    for call in slow_calls:
-        await call.done_writing()
-    codes = Counter([await call.code() for call in slow_calls])
-    assert codes == Counter({grpc.StatusCode.OK: SLOW_READS_MAX, grpc.StatusCode.RESOURCE_EXHAUSTED: excess})
-
-
-@pytest.mark.slow
-async def test_large_messages_are_queued_without_blocking_small_ones(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Small messages are still handled while large messages that exceed the byte budget are queued."""
-    # On a busy machine, decrypting 4 MB can count as a slow read, which is aborted and which the caller must retry.
-    monkeypatch.setattr("peerkit.rpc.admission.SLOW_READ_SECONDS", 60.0)
+async def test_first_burst_of_large_calls_is_accepted(harness: Harness) -> None:
     harness.peer.can_respond.clear()
-    large_request = repair_pb2.CompareRequest(keyspace="x" * 4_000_000).SerializeToString()
     compare: Any = harness.channel.unary_unary(COMPARE)
-    calls = [asyncio.ensure_future(compare(large_request, timeout=60)) for _ in range(24)]
-    admitted_count = LARGE_REQUESTS_BUDGET_BYTES // len(large_request)
-    while len(harness.peer.requests) < admitted_count:
-        await asyncio.sleep(0.01)
-    close: Any = harness.channel.unary_unary("/antientropy.v1.RepairPeerService/Close")
-    for _ in range(100):
-        assert await close(b"", timeout=10) == b""
-    assert len(harness.peer.requests) == admitted_count + 100
+    calls = [compare(LARGE_REQUEST, timeout=60) for _ in range(BURST_CALLS)]
+    async with asyncio.timeout(30):
+        while len(harness.peer.requests) < BURST_CALLS:
+            await asyncio.sleep(0.01)
+    assert await compare(b"", timeout=10) == b"", "a small call should not wait for the large ones"
     harness.peer.can_respond.set()
-    assert await asyncio.gather(*calls) == [b""] * 24
+    assert await asyncio.gather(*calls) == [b""] * BURST_CALLS
+
+
+async def test_first_burst_of_large_calls_is_accepted_if_its_requests_arrive_late(harness: Harness) -> None:
+    """A loaded machine delays requests. Here, each one is sent only after all later calls have finished."""
+    compare: Any = harness.channel.stream_unary(COMPARE)
+    calls = [compare(timeout=60) for _ in range(BURST_CALLS)]
+    await asyncio.gather(*(call.wait_for_connection() for call in calls))
+    for call in reversed(calls):
+        await call.write(LARGE_REQUEST)
+        assert await call == b""
+    assert not harness.malformed_counts

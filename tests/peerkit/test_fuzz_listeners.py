@@ -34,7 +34,6 @@ from gossiper.v1 import admin_pb2, gossip_pb2
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreNode
 from gossiper_tools.kvstore.v1 import kvstore_pb2
 from peerkit.rpc.channels import new_server
-from peerkit.rpc.safe_parse import get_request_parser
 
 pytestmark = pytest.mark.slow
 
@@ -178,7 +177,7 @@ class DirectCaller:
         context = FakeContext()
         try:
             async with asyncio.timeout(2):
-                request = get_request_parser(method_handler)(data)
+                request = (method_handler.request_deserializer or bytes)(data)
                 if method.server_streaming:
                     async with aclosing(method_handler.unary_stream(request, context)) as responses:
                         async for response in responses:

@@ -52,7 +52,6 @@ from gossiper.transport.grpc import GrpcTransport
 from gossiper.transport.memory import MemoryTransport
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec
-from peerkit.rpc.admission import READS_MAX
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 from peerkit.tls.credentials import Tls, load_user_tls
@@ -617,22 +616,19 @@ async def test_a_call_without_a_message_is_malformed(raw_channel: RawChannel) ->
     await wait_until(lambda: metrics.value("gossiper_refused_total", reason="malformed") == 1)
 
 
-async def test_idle_calls_are_aborted_when_other_calls_are_waiting(raw_channel: RawChannel) -> None:
-    channel, metrics, requests = raw_channel
+async def test_idle_calls_do_not_block_other_calls(raw_channel: RawChannel) -> None:
+    channel, _, requests = raw_channel
 
     async def never_send() -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
         yield b""
 
     stream: Any = channel.stream_unary(EXCHANGE)
-    idle_calls = [stream(never_send(), timeout=TIMEOUT_SECONDS) for _ in range(2 * READS_MAX)]
+    idle_calls = [stream(never_send(), timeout=TIMEOUT_SECONDS) for _ in range(8)]
     await asyncio.gather(*(call.wait_for_connection() for call in idle_calls))
     unary: Any = channel.unary_unary(EXCHANGE)
     assert await unary(codec.encode(SYN), timeout=TIMEOUT_SECONDS)
     assert len(requests) == 1
-    codes = {await call.code() for call in idle_calls[:READS_MAX]}
-    assert codes == {grpc.StatusCode.RESOURCE_EXHAUSTED}
-    assert metrics.value("gossiper_refused_total", reason="malformed") >= READS_MAX
     for call in idle_calls:
         call.cancel()
 
