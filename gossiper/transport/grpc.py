@@ -48,9 +48,13 @@ from peerkit.rpc.channels import (
     new_server,
     stop_server,
 )
+from peerkit.rpc.failures import (
+    Cause,
+    classify_failure,
+    format_connect_failure,
+)
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
-from peerkit.tls.preflight import CONNECT_FAILURE_PREFIX
 
 #: The smallest message to compress. Below this, gzip saves under 200 bytes. gRPC skips gzip if it enlarges a message.
 COMPRESSION_THRESHOLD_BYTES: Final = 512
@@ -73,8 +77,6 @@ _METHOD_BY_KIND: Final = {
 }
 _WATCH_METHOD: Final = "Watch"
 _CALL_SERVICE_NAME: Final = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
-#: How gRPC reports that a server has too many streams. HTTP/2 guarantees that it has not processed the request.
-_REFUSED_STREAM: Final = "RST_STREAM with error code 7"
 #: The time to connect for a direct call. It leaves part of the default deadline for the next owner of a key.
 _CALL_CONNECT_MS: Final = 3_000
 
@@ -352,7 +354,8 @@ class GrpcTransport:
         # A starting member calls every port of its range. Nearly all are closed, and a channel for each would cost
         # several times the rest of the start.
         if peer in self._port_range and peer not in channels.endpoints and _is_port_closed(peer):
-            raise _make_transport_error(peer, grpc.StatusCode.UNAVAILABLE, os.strerror(errno.ECONNREFUSED))
+            details = format_connect_failure(os.strerror(errno.ECONNREFUSED))
+            raise make_error(peer, grpc.StatusCode.UNAVAILABLE, details)
         try:
             return await channels.call(peer, call, timeout_seconds, forget_on=_RECONNECT_STATUSES)
         except UntrustedPeerError as error:
@@ -461,13 +464,12 @@ def _get_status(error: PeerProtocolError | TransportError) -> tuple[grpc.StatusC
 def _make_transport_error(peer: str, status: grpc.StatusCode, details: str) -> TransportError:
     """Return the ``TransportError`` for a call that failed with ``status``."""
     reason = "deadline" if status is grpc.StatusCode.DEADLINE_EXCEEDED else "unavailable"
-    if status is grpc.StatusCode.RESOURCE_EXHAUSTED and (
-        details.startswith("too_large:") or "larger than max" in details
-    ):
+    cause = classify_failure(status, details).cause
+    if cause is Cause.TOO_LARGE or (status is grpc.StatusCode.RESOURCE_EXHAUSTED and details.startswith("too_large:")):
         reason = "too_large"
     elif status in _REJECTION_STATUSES:
         reason = "wrong_receiver" if details.startswith("wrong_receiver:") else "refused"
-    elif status is grpc.StatusCode.UNAVAILABLE and os.strerror(errno.ECONNREFUSED) in details:
+    elif cause is Cause.REFUSED:
         # The error is never stale, because we close the channel after it. An overloaded host does not cause it
         # either, because it queues connections instead of refusing them.
         reason = CONNECTION_REFUSED
@@ -480,12 +482,9 @@ def _make_transport_error(peer: str, status: grpc.StatusCode, details: str) -> T
 def _make_call_error(peer: str, status: grpc.StatusCode, details: str) -> TransportError:
     """Return the ``TransportError`` for a direct call. Its reason also tells whether the call was delivered."""
     error = _make_transport_error(peer, status, details)
-    if status is grpc.StatusCode.RESOURCE_EXHAUSTED and error.reason != "too_large":
-        error.reason = "overloaded"  # Admission control has rejected it.
-    elif status is grpc.StatusCode.UNAVAILABLE and _REFUSED_STREAM in details:
+    failure = classify_failure(status, details)
+    if failure.cause is Cause.OVERLOADED:
         error.reason = "overloaded"
-    elif status is grpc.StatusCode.UNAVAILABLE and details.startswith(CONNECT_FAILURE_PREFIX):
-        error.reason = CONNECTION_REFUSED if error.reason == CONNECTION_REFUSED else NOT_CONNECTED
-    elif error.reason == CONNECTION_REFUSED:
-        error.reason = "unavailable"  # An established connection has failed.
+    elif failure.is_unsent and failure.cause is not Cause.REFUSED:
+        error.reason = NOT_CONNECTED
     return error

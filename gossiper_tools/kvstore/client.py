@@ -23,7 +23,12 @@ from gossiper_tools.kvstore.errors import REASON_KEY, KvStoreError, UnreachableE
 from gossiper_tools.kvstore.v1 import kvstore_pb2 as pb
 from gossiper_tools.kvstore.v1 import kvstore_pb2_grpc as pb_grpc
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, describe_connection_error, is_cancelling, merge_options
+from peerkit.rpc.channels import CHANNEL_OPTIONS, Channels, is_cancelling, merge_options
+from peerkit.rpc.failures import (
+    Cause,
+    classify_failure,
+    describe_connection_error,
+)
 from peerkit.tls.credentials import Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials
@@ -182,7 +187,7 @@ def _convert_error(address: str, error: grpc.RpcError) -> KvStoreError:
         return UnreachableError(f"timed out waiting for {address}; the node may be overloaded or paused")
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return UnreachableError(f"{address} is not a kvstore client port; use the one that `kvstore serve` logs")
-    if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+    if classify_failure(code, details).cause is Cause.OVERLOADED:
         return KvStoreError(details, Reason.OVERLOADED)
     return KvStoreError(f"{address} returned {code.name}: {details}")
 

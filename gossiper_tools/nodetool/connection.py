@@ -19,17 +19,17 @@ from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
 from gossiper_tools.nodetool.render import to_single_line
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.channels import describe_connection_error
+from peerkit.rpc.failures import (
+    Cause,
+    classify_failure,
+    describe_connection_error,
+)
 from peerkit.rpc.unix_socket import is_listening, socket_path
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials
 
 #: The maximum response size. gRPC's default is 4 MiB, but a view of 100,000 endpoints with ten values each is 40 MB.
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
-#: Phrases in gRPC's error details that indicate a failure to connect.
-_CONNECT_FAILURE_PHRASES: Final = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
-#: Phrases in gRPC's error details that indicate a connection lost during a call.
-_CONNECTION_LOST_PHRASES: Final = ("Socket closed", "Connection reset", "Stream removed")
 #: The maximum number of queued updates. A full queue slows down a node that reports faster than the terminal draws.
 _QUEUED_UPDATES_MAX: Final = 1024
 _RING_SERVICE: Final = "partitions"
@@ -278,9 +278,10 @@ class NodeClient:
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             message = f"no response from {node} within {self.timeout_seconds:g} s (see --timeout)"
             raise UnreachableError(message) from None
-        if code is grpc.StatusCode.UNAVAILABLE and any(phrase in details for phrase in _CONNECT_FAILURE_PHRASES):
+        failure = classify_failure(code, details)
+        if failure.is_unsent:
             raise UnreachableError(f"cannot reach {node}: {describe_connection_error(details)}") from None
-        if code is grpc.StatusCode.UNAVAILABLE and any(phrase in details for phrase in _CONNECTION_LOST_PHRASES):
+        if failure.cause in {Cause.CLOSED, Cause.INTERRUPTED}:
             raise UnreachableError(f"lost the connection to the node at {node}: {details}") from None
         if code is grpc.StatusCode.UNAVAILABLE or (
             code is grpc.StatusCode.FAILED_PRECONDITION and service != "gossip operations"

@@ -24,6 +24,9 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
+from peerkit.rpc.failures import (
+    TOO_MANY_CALLS,
+)
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.identity import OPERATOR
 
@@ -300,7 +303,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             reason = "the server cannot check certificates; pass tls to new_server"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
         if self._active_call_counts[service] >= self._calls_max:
-            reason = f"too many concurrent calls (limit: {self._calls_max}); try again"
+            reason = f"{TOO_MANY_CALLS} (limit: {self._calls_max}); try again"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
         self._active_call_counts[service] += 1
 

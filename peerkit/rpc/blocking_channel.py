@@ -22,16 +22,13 @@ from typing import Any, Self, cast
 
 import grpc
 
-from peerkit.rpc.channels import format_target, get_connect_seconds
-from peerkit.tls.credentials import Tls
-from peerkit.tls.preflight import (
-    CONNECT_FAILURE_PREFIX,
-    Pin,
-    PreflightError,
-    pin_without_preflight,
-    should_retry,
-    verify_server,
+from peerkit.rpc.channels import format_target, get_connect_seconds, should_retry
+from peerkit.rpc.failures import (
+    classify_failure,
+    format_connect_failure,
 )
+from peerkit.tls.credentials import Tls
+from peerkit.tls.preflight import Pin, PreflightError, pin_without_preflight, verify_server
 
 #: A function that makes a call on a channel, with a timeout in seconds.
 _Operation = Callable[[grpc.Channel, float], Any]
@@ -121,7 +118,7 @@ class _VerifiedChannel:
             try:
                 result = operation(current.channel, deadline - time.monotonic())
             except grpc.RpcError as error:
-                if not should_retry(current.pin, error.code(), error.details() or "", attempt):
+                if not should_retry(current.pin, classify_failure(error.code(), error.details()), attempt):
                     raise
                 current.has_failed = True
                 attempt += 1
@@ -163,7 +160,7 @@ class _VerifiedChannel:
             return executor.submit(run).result()
         except PreflightError as error:
             code = grpc.StatusCode.UNAVAILABLE if time.monotonic() < deadline else grpc.StatusCode.DEADLINE_EXCEEDED
-            raise _ConnectError(code, f"{CONNECT_FAILURE_PREFIX}; last error: {error}") from None
+            raise _ConnectError(code, format_connect_failure(error)) from None
         finally:
             executor.shutdown(wait=False)
 

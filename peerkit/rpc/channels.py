@@ -32,19 +32,24 @@ from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
+from peerkit.rpc.failures import (
+    Cause,
+    Failure,
+    classify_failure,
+    format_connect_failure,
+)
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.preflight import (
-    CONNECT_FAILURE_PREFIX,
+    ATTEMPTS_MAX,
     SERVER_HANDSHAKE_SECONDS,
     HandshakeError,
     Pin,
     PreflightError,
     check_plaintext_server,
     pin_without_preflight,
-    should_retry,
     verify_server,
     warn_about_mismatch,
 )
@@ -129,7 +134,7 @@ class UntrustedPeerError(grpc.aio.AioRpcError):
     """A call was not sent, because the credentials of the two sides do not match. Its status is ``UNAVAILABLE``."""
 
     def __init__(self, cause: HandshakeError) -> None:
-        details = f"{CONNECT_FAILURE_PREFIX}; last error: {cause}"
+        details = format_connect_failure(cause)
         super().__init__(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
         self.cause = cause
 
@@ -339,14 +344,13 @@ class Channels:
             try:
                 result = await operation(link.stub, deadline - time.monotonic())
             except grpc.aio.AioRpcError as error:
-                is_retried = link.pin is not None and should_retry(
-                    link.pin, error.code(), error.details() or "", attempt
-                )
+                failure = classify_failure(error.code(), error.details())
+                is_retried = link.pin is not None and should_retry(link.pin, failure, attempt)
                 if is_retried or error.code() in forget_on:
                     self._retire(link)
                 self._release(link)
                 if link.pin is None:
-                    await _check_for_tls(endpoint, error, deadline)
+                    await _check_for_tls(endpoint, failure, deadline)
                 if not is_retried:
                     raise
                 attempt, failed_pin = attempt + 1, None if link.has_connected else link.pin
@@ -413,7 +417,7 @@ class Channels:
             if task.done() and isinstance(error := task.result(), PreflightError):
                 if isinstance(error, HandshakeError):
                     raise UntrustedPeerError(error)
-                raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, f"{CONNECT_FAILURE_PREFIX}; last error: {error}")
+                raise _make_rpc_error(grpc.StatusCode.UNAVAILABLE, format_connect_failure(error))
             if time.monotonic() >= deadline:
                 raise _make_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded while connecting")
             if link := self._find_link(endpoint):  # The server may have been denied since its handshake.
@@ -456,6 +460,16 @@ class Channels:
         task.add_done_callback(self._close_tasks.discard)
 
 
+def should_retry(pin: Pin, failure: Failure, attempt: int) -> bool:
+    """Return True if a call was never sent, and another pre-flight may help. ``attempt`` counts from 0."""
+    if not failure.is_unsent or failure.cause is Cause.UNRESOLVED:
+        return False
+    # A refusal needs no explanation. Only a pin to one address of a host name can be its cause.
+    if not pin.certificates and failure.cause is Cause.REFUSED:
+        return False
+    return attempt == 0 or (attempt + 1 < ATTEMPTS_MAX and failure.cause is Cause.UNTRUSTED_CERTIFICATE)
+
+
 def _is_usable(link: _Link, pin: Pin, tls: Tls) -> bool:
     # A call with wait_for_ready never reports that the server has a new certificate. Only the state shows it.
     if pin.certificates and link.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
@@ -463,14 +477,13 @@ def _is_usable(link: _Link, pin: Pin, tls: Tls) -> bool:
     return pin.is_current(tls)
 
 
-async def _check_for_tls(endpoint: str, error: grpc.aio.AioRpcError, deadline: float) -> None:
+async def _check_for_tls(endpoint: str, failure: Failure, deadline: float) -> None:
     """Explain a failed plaintext call, which a starting node would otherwise repeat until its timeout.
 
     Raises:
         UntrustedPeerError: If the server closed the connection because it uses TLS.
     """
-    details = error.details() or ""
-    if details.startswith(CONNECT_FAILURE_PREFIX) and ("Socket closed" in details or "reset by peer" in details):
+    if failure.is_unsent and failure.cause is Cause.CLOSED:
         try:
             await check_plaintext_server(endpoint, deadline - time.monotonic())
         except HandshakeError as cause:
@@ -627,19 +640,6 @@ def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
             f"cannot listen on {description}: {error}; specify a host, such as 127.0.0.1:{port}"
         ) from error
     return f"unix:{path}"
-
-
-def describe_connection_error(details: str) -> str:
-    """Translate the ``details`` of a gRPC connection error into a readable explanation with a suggested fix."""
-    if "Connection refused" in details:
-        return "connection refused; is the node running?"
-    if "Socket closed" in details:
-        return "the server closed the connection; it has stopped, or it rejects plaintext or this secret or certificate"
-    if "HTTP/2" in details:
-        return "the server does not speak gRPC; is that the right port?"
-    if "resolv" in details or "resolution" in details:
-        return "the host name cannot be resolved"
-    return details.rpartition("last error: ")[2].splitlines()[0] if details else "connection lost"
 
 
 async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:

@@ -15,7 +15,6 @@ import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
 # isort: split
 
 import asyncio
-import errno
 import ipaddress
 import logging
 import os
@@ -35,8 +34,6 @@ from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
 from peerkit.tls.secret import MEMBER_NAME, KeyMaterial
 
-#: The start of gRPC's error details for a call that was never sent. A failed pre-flight is reported in the same way.
-CONNECT_FAILURE_PREFIX: Final = "failed to connect to all addresses"
 #: The maximum number of pre-flights for one call. Each makes twice as many handshakes as the previous one, which finds
 #: the certificates of 32 servers behind one round-robin address.
 ATTEMPTS_MAX: Final = 6
@@ -96,16 +93,6 @@ class Pin:
 def pin_without_preflight(tls: Tls, endpoint: str) -> Pin | None:
     """Return the pin for a first attempt to connect to ``endpoint``, or None if a pre-flight must come first."""
     return None if tls.checks_identities else Pin(tls.material, endpoint)
-
-
-def should_retry(pin: Pin, code: grpc.StatusCode, details: str, attempt: int) -> bool:
-    """Return True if a call was never sent, and another pre-flight may help. ``attempt`` counts from 0."""
-    if code is not grpc.StatusCode.UNAVAILABLE or not details.startswith(CONNECT_FAILURE_PREFIX):
-        return False
-    # A refusal needs no explanation. Only a pin to one address of a host name can be its cause.
-    if not pin.certificates and os.strerror(errno.ECONNREFUSED) in details:
-        return False
-    return attempt == 0 or (attempt + 1 < ATTEMPTS_MAX and "CERTIFICATE_VERIFY_FAILED" in details)
 
 
 def warn_about_mismatch(endpoint: str, error: HandshakeError) -> None:

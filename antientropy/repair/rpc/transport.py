@@ -25,6 +25,10 @@ from google.protobuf.message import Message
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import Channels
+from peerkit.rpc.failures import (
+    Cause,
+    classify_failure,
+)
 from peerkit.tasks import shield_quietly
 from peerkit.tls.credentials import Tls
 
@@ -168,9 +172,6 @@ class PeerHandler(Protocol):
 #: The statuses after which a channel is replaced. It would otherwise back off, and fail calls to a peer that is back.
 _CONNECTION_FAILURES: Final = (grpc.StatusCode.UNAVAILABLE,)
 _DEFAULT_ERROR_DETAIL: Final = "no reason was given"
-#: The message that grpcio reports instead of the real status if the peer ends a request stream while a message is being
-#: sent (https://github.com/grpc/grpc/issues/36066). A retry receives the real status.
-_LOST_STATUS_DETAIL: Final = "Internal error from Core"
 
 
 def register(server: grpc.aio.Server, handler: PeerHandler) -> None:
@@ -321,7 +322,7 @@ def _translate_errors(message_timeout_seconds: float = 0.0) -> Iterator[None]:
         yield
     except grpc.aio.AioRpcError as error:
         code, detail = error.code(), error.details() or _DEFAULT_ERROR_DETAIL
-        if code is grpc.StatusCode.INTERNAL and detail == _LOST_STATUS_DETAIL:
+        if classify_failure(code, detail).cause is Cause.STATUS_LOST:  # A retry receives the real status.
             code, detail = grpc.StatusCode.UNAVAILABLE, "the peer ended the call while messages were still being sent"
         raise CallError(code, detail) from error
     except TimeoutError as error:
