@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from gossiper.coordination.roles import check_published_role
 from gossiper.core.application_states import is_valid_key
 from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.core.identity.local import check_values
@@ -260,6 +261,7 @@ class GossipConfig(SecuritySettings):
             try:
                 if values:
                     check_values(values, published, managed=False)
+                    check_published_role(values)
             except PublishError as error:
                 return [f"{name}: {error}"]
             published |= values

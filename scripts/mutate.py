@@ -44,9 +44,9 @@ TARGETS: Final = {
     "local_health": ("gossiper/core/liveness/local_health.py", "gossiper/core/test_local_health.py"),
     "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
     "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),
-    "leadership": ("gossiper/core/election/leadership.py", ROLE_TESTS),
-    "scheduler": ("gossiper/core/scheduler.py", "gossiper/core/test_job_rules.py"),
-    "job_records": ("gossiper/core/jobs/records.py", "gossiper/core/test_job_rules.py"),
+    "leadership": ("gossiper/coordination/election/leadership.py", ROLE_TESTS),
+    "scheduler": ("gossiper/coordination/jobs/scheduler.py", "gossiper/core/test_job_rules.py"),
+    "job_records": ("gossiper/coordination/jobs/records.py", "gossiper/core/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_secret_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py peerkit/test_authorization.py"),
     "tombstones": (

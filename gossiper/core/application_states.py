@@ -51,6 +51,8 @@ class ApplicationState(StrEnum):
     JOB_RUNS = "JOB_RUNS"
 
 
+#: The keys that are reserved for ``gossiper.coordination``. The core spreads their values, and never reads them.
+COORDINATION_KEYS: Final = frozenset({ApplicationState.LEADERSHIP, ApplicationState.JOB_RUNS})
 #: The keys that only the gossiper may write. The application may publish all other keys.
 MANAGED_KEYS: Final = frozenset(
     {
@@ -62,8 +64,7 @@ MANAGED_KEYS: Final = frozenset(
         ApplicationState.REPLACES,
         ApplicationState.REJOINED,
         ApplicationState.HEALTH,
-        ApplicationState.LEADERSHIP,
-        ApplicationState.JOB_RUNS,
+        *COORDINATION_KEYS,
     }
 )
 

@@ -22,7 +22,7 @@ from typing import Final
 
 from gossiper.core.application_states import GONE_STATUSES
 from gossiper.core.effects import Effect, Warn
-from gossiper.core.events import EndpointJoined, EndpointView, Event
+from gossiper.core.events import EndpointJoined, EndpointView, MembershipEvent
 from gossiper.core.liveness.local_health import LocalHealth
 from gossiper.core.member import Member
 from gossiper.core.messages import AddressedRequest, EchoRequest, GossipDigestSyn, Liveness, Request
@@ -109,7 +109,7 @@ class Diagnostics:
         """Record that ``peer`` replied to a request."""
         self._failing_since.pop((peer, _get_kind(request)), None)
 
-    def handle_events(self, events: Iterable[Event]) -> list[Effect]:
+    def handle_events(self, events: Iterable[MembershipEvent]) -> list[Effect]:
         """Return a warning if ``events`` show that two long-running clusters have merged."""
         joined_views = [event.new for event in events if isinstance(event, EndpointJoined)]
         settled_views = [view for view in joined_views if _is_settled(view) and view.status not in GONE_STATUSES]

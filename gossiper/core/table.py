@@ -23,7 +23,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest, xxh3_128_intdigest, xxh32_intdigest
 
 from gossiper.core.application_states import ApplicationState, parse_expiry_ms, parse_status
-from gossiper.core.events import EndpointView, Event
+from gossiper.core.events import EndpointView, MembershipEvent
 from gossiper.core.member import Member
 from gossiper.core.messages import Buckets, VersionedValue
 from gossiper.core.versions import Now
@@ -51,7 +51,7 @@ class EndpointTable:
         self._buckets: defaultdict[int, dict[Member, None]] = defaultdict(dict)
         self._bucket_checksums = [0] * BUCKETS_MAX
         self._wall_offset = now.wall - now.monotonic
-        self._events: list[Event] = []
+        self._events: list[MembershipEvent] = []
         self._changed_verdicts: dict[Member, None] = {}
 
     def __len__(self) -> int:
@@ -129,11 +129,11 @@ class EndpointTable:
         member.values_checksum = 0 if member.is_gone else _hash_values(values)
         self._update_checksum(member)
 
-    def emit(self, event: Event) -> None:
+    def emit(self, event: MembershipEvent) -> None:
         """Record an event for :meth:`drain_events`."""
         self._events.append(event)
 
-    def drain_events(self) -> list[Event]:
+    def drain_events(self) -> list[MembershipEvent]:
         """Return the events since the last call, in order."""
         events, self._events = self._events, []
         return events

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import math
+from typing import Protocol
 
-from gossiper.core.table import EndpointTable
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
+from gossiper.core.versions import TIMER_TOLERANCE_SECONDS, Now
+
+
+class _TimeSource(Protocol):
+    @property
+    def now(self) -> Now: ...
 
 
 class Timer:
@@ -15,14 +20,14 @@ class Timer:
         due: That time on the monotonic clock. The engine schedules a wakeup for it.
     """
 
-    def __init__(self, table: EndpointTable) -> None:
+    def __init__(self, source: _TimeSource) -> None:
         self.due = math.inf
-        self._table = table
+        self._source = source
 
     @property
     def has_fired(self) -> bool:
         """Whether ``due`` has come."""
-        return self.due <= self._table.now.monotonic + TIMER_TOLERANCE_SECONDS
+        return self.due <= self._source.now.monotonic + TIMER_TOLERANCE_SECONDS
 
     def clear(self) -> None:
         """Cancel all waits."""
@@ -34,7 +39,7 @@ class Timer:
 
     def has_come(self, time: float) -> bool:
         """Return True if the monotonic ``time`` has come, and otherwise request a step for it."""
-        if time <= self._table.now.monotonic + TIMER_TOLERANCE_SECONDS:
+        if time <= self._source.now.monotonic + TIMER_TOLERANCE_SECONDS:
             return True
         self.due = min(self.due, time)
         return False

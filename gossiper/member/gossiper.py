@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from gossiper import limits
 from gossiper.config import GossipConfig
+from gossiper.coordination.events import Event
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
 from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
-from gossiper.core.events import Event
 from gossiper.core.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,

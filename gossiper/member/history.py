@@ -7,8 +7,9 @@ import time
 from collections import deque
 from typing import Any, Final
 
+from gossiper.coordination.events import Event
 from gossiper.core.application_states import ApplicationState
-from gossiper.core.events import Event, StateChanged
+from gossiper.core.events import StateChanged
 from gossiper.core.messages import UserEvent
 from gossiper.member.reports import event_to_dict
 

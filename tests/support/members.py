@@ -39,7 +39,8 @@ from gossiper import (
     UserEvent,
 )
 from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.effects import EngineEvent, RoundDue
+from gossiper.core.effects import RoundDue
+from gossiper.engine import NodeEvent
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 
@@ -87,7 +88,7 @@ class Members(MemoryCluster):
         super().__init__(**config)
         self._events: dict[AsyncGossiper, list[Event]] = {}
         self._readers: list[asyncio.Task[None]] = []
-        self._deferred_events: dict[AsyncGossiper, list[EngineEvent]] = {}
+        self._deferred_events: dict[AsyncGossiper, list[NodeEvent]] = {}
 
     async def start_node(self, *args: Any, **config_changes: Any) -> AsyncGossiper:
         """Start a node and record its events."""
@@ -143,7 +144,7 @@ class Members(MemoryCluster):
         self.network.hang(member.endpoint)
         deferred_events = self._deferred_events[member] = []
 
-        def defer(event: EngineEvent) -> None:
+        def defer(event: NodeEvent) -> None:
             if (
                 not isinstance(event, RoundDue) or event not in deferred_events
             ):  # missed timer ticks are coalesced into one

@@ -13,8 +13,6 @@ from engine_cluster import WALL, Cluster
 
 from gossiper.core.effects import (
     CloseWatch,
-    Effect,
-    EngineEvent,
     HeartbeatReceived,
     OpenWatch,
     ReplyReceived,
@@ -43,6 +41,7 @@ from gossiper.core.messages import (
     VersionedValue,
 )
 from gossiper.core.versions import Now
+from gossiper.engine import NodeEffect, NodeEvent
 from gossiper.errors import CONNECTION_REFUSED
 
 #: A node of ``GENERATION`` has this heartbeat when a test starts.
@@ -86,10 +85,10 @@ class ScriptedNode:
         self.refusing: set[str] = set()
         self.watched: set[str] = set()
         self.health_scores: dict[str, int] = {}
-        self.effects: list[tuple[float, Effect]] = []
+        self.effects: list[tuple[float, NodeEffect]] = []
         """All effects, each with its time."""
         self.timer_count = 0
-        self._agenda: list[tuple[float, int, EngineEvent]] = []
+        self._agenda: list[tuple[float, int, NodeEvent]] = []
         self._order = count()
         verdict = int(failure_detection == "monitors")
         self.state.apply([build_state(peer, verdict=verdict) for peer in self.peers], STRANGER)
@@ -118,7 +117,7 @@ class ScriptedNode:
         self.seconds += seconds
         self.table.now = Now(self.seconds, WALL + self.seconds)
 
-    def schedule(self, seconds: float, event: EngineEvent) -> None:
+    def schedule(self, seconds: float, event: NodeEvent) -> None:
         heapq.heappush(self._agenda, (self.seconds + seconds, next(self._order), event))
 
     def run(self, seconds: float) -> None:
@@ -142,10 +141,10 @@ class ScriptedNode:
             self.run(max(0.0, self._agenda[0][0] - self.seconds) + 1e-9)
         return round(self.seconds - start, 1)
 
-    def receive(self, request: Request) -> list[Effect]:
+    def receive(self, request: Request) -> list[NodeEffect]:
         return self.handle(RequestReceived(request))
 
-    def handle(self, event: EngineEvent) -> list[Effect]:
+    def handle(self, event: NodeEvent) -> list[NodeEffect]:
         effects = self.engine.handle(event, self.table.now)
         self.effects += [(self.seconds, effect) for effect in effects]
         self.timer_count += isinstance(event, TimerDue)
@@ -158,7 +157,7 @@ class ScriptedNode:
                 self.schedule(LATENCY_SECONDS, HeartbeatReceived(peer, heartbeat))
         return effects
 
-    def execute(self, effect: Effect) -> None:
+    def execute(self, effect: NodeEffect) -> None:
         match effect:
             case Send(peer, request) if peer in self.refusing:
                 self.schedule(LATENCY_SECONDS, SendFailed(peer, request, CONNECTION_REFUSED))

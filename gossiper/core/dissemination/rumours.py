@@ -21,8 +21,8 @@ from itertools import chain, islice
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.effects import Count, Effect, Send, Warn
+from gossiper.core.application_states import COORDINATION_KEYS, ApplicationState
+from gossiper.core.effects import ABSENT_REASONS, Count, Effect, Send, Warn
 from gossiper.core.events import (
     EndpointDead,
     EndpointJoined,
@@ -30,7 +30,7 @@ from gossiper.core.events import (
     EndpointRemoved,
     EndpointReplaced,
     EndpointRestarted,
-    Event,
+    MembershipEvent,
     StateChanged,
 )
 from gossiper.core.liveness.local_health import LocalHealth
@@ -48,9 +48,7 @@ from gossiper.core.messages import (
 )
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
-from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
-from peerkit.maps import OPEN_KEY_PREFIX
 
 #: The number of neighbors to which each node pushes an update.
 FANOUT: Final = 4
@@ -87,8 +85,6 @@ UNACKNOWLEDGED_EVENTS_MAX: Final = 64
 NEWCOMER_INTERVALS: Final = 5
 #: The maximum number of newcomers. The oldest is dropped first, because the cluster probably knows it by then.
 NEWCOMERS_MAX: Final = 16
-#: The reasons of a failed send which show that no member of this cluster is running at the address.
-ABSENT_REASONS: Final = frozenset({CONNECTION_REFUSED, UNTRUSTED, "refused", "wrong_receiver"})
 #: Changes of ``URGENT_KEYS`` are always pushed immediately. Changes of ``QUIET_KEYS`` never start a rumour.
 URGENT_KEYS: Final = frozenset(
     {
@@ -96,8 +92,7 @@ URGENT_KEYS: Final = frozenset(
         ApplicationState.REMOVED_BY,
         ApplicationState.REPLACES,
         ApplicationState.HEALTH,
-        ApplicationState.LEADERSHIP,
-        ApplicationState.JOB_RUNS,
+        *COORDINATION_KEYS,
     }
 )
 QUIET_KEYS: Final = frozenset({ApplicationState.LOAD})
@@ -145,11 +140,18 @@ class RumourQueue:
     """Queues, batches and repeats rumours. Call ``step`` after every event, and at the monotonic time ``due``."""
 
     def __init__(
-        self, state: ClusterState, health: LocalHealth, rng: Random, *, quiet_keys: Iterable[str] = ()
+        self,
+        state: ClusterState,
+        health: LocalHealth,
+        rng: Random,
+        *,
+        quiet_keys: Iterable[str],
+        quiet_prefixes: tuple[str, ...],
     ) -> None:
         self.due = math.inf
         self._state, self._health, self._rng = state, health, rng
         self._quiet_keys = QUIET_KEYS | set(quiet_keys)
+        self._quiet_prefixes = quiet_prefixes
         self._entries: dict[_Subject, _Entry] = {}
         self._unacknowledged: set[_Subject] = set()
         """The entries of the local application that no peer has acknowledged."""
@@ -221,7 +223,7 @@ class RumourQueue:
 
     def add_changes(
         self,
-        events: Iterable[Event],
+        events: Iterable[MembershipEvent],
         verdicts: Iterable[Member],
         *,
         source: str,
@@ -255,7 +257,7 @@ class RumourQueue:
         return hops > 0 or is_first_hand
 
     def _describe_events(
-        self, events: Iterable[Event], source: str, states: Iterable[EndpointState]
+        self, events: Iterable[MembershipEvent], source: str, states: Iterable[EndpointState]
     ) -> tuple[dict[_Subject, _Entry], dict[str, tuple[str, ...]]]:
         """Return the entries for ``events``, and the observers of each death. ``states`` arrived as a rumour."""
         base_versions = {state.endpoint: state.from_version for state in states}
@@ -288,7 +290,7 @@ class RumourQueue:
         if not URGENT_KEYS.isdisjoint(change.keys):
             return _Entry(is_urgent=True)
         is_local = change.endpoint == self._state.endpoint
-        is_quiet = all(key in self._quiet_keys or key.startswith(OPEN_KEY_PREFIX) for key in change.keys)
+        is_quiet = all(key in self._quiet_keys or key.startswith(self._quiet_prefixes) for key in change.keys)
         if is_local and not is_quiet:
             # The delta starts where the last rumour ended, and so includes the quiet changes since then.
             base_version = min(self._pushed_version, change.old.states_version)

@@ -78,7 +78,7 @@ class UserEvents:
         self._replay_windows.record(event)
         return True
 
-    def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify:
+    def _spread(self, event: UserEvent, *, source: str = "", hops: int = 0) -> Notify[UserEvent]:
         """Queue ``event`` for the peers, and return the effect that delivers it to the local application."""
         self._rumours.add_event(event, source=source, hops=hops)
         return Notify(event)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
-from gossiper.core.events import EndpointAlive, EndpointJoined, Event
+from gossiper.core.events import EndpointAlive, EndpointJoined, MembershipEvent
 from gossiper.core.liveness.local_health import OVERLOAD_SCORE
 from gossiper.core.messages import GossipDigestAck
 from gossiper.core.state import ClusterState
@@ -73,7 +73,7 @@ class CatchUp:
         """Return the factor that extends the configured deadline of a call to ``peer``."""
         return POLL_DEADLINE_FACTOR if peer == self.peer else 1.0
 
-    def record_ack(self, ack: GossipDigestAck, changes: Iterable[Event], deadline_fraction: float) -> None:
+    def record_ack(self, ack: GossipDigestAck, changes: Iterable[MembershipEvent], deadline_fraction: float) -> None:
         """Schedule the next poll after an ACK from ``peer``, which has caused ``changes``, or stop polling."""
         has_new_members = any(isinstance(change, EndpointJoined | EndpointAlive) for change in changes)
         has_news = has_new_members or ack.health_score >= OVERLOAD_SCORE or not self.is_introduced

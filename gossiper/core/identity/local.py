@@ -44,7 +44,6 @@ from gossiper.core.effects import (
 from gossiper.core.events import LocalStopped
 from gossiper.core.liveness.peers import RUNNING_INTERVALS
 from gossiper.core.messages import EndpointState
-from gossiper.core.roles import ROLE_KEY, ROLE_SYNTAX, is_valid_role
 from gossiper.core.state import ClusterState
 from gossiper.core.versions import COUNTERS_PER_TICK, GENERATION_STEP, next_tick, tick_of, version_of
 from gossiper.errors import LifecycleError, PublishError
@@ -374,9 +373,6 @@ def _check_value(key: str, value: str | None, *, managed: bool) -> None:
         raise PublishError(f"cannot publish {key}: the key is reserved for the gossiper")
     if value is not None and not isinstance(value, str):
         raise PublishError(f"the value of {key} must be a string, got {type(value).__name__}")
-    # Otherwise the member would be a candidate for a role that nobody can lead or look up.
-    if key == ROLE_KEY and value is not None and not is_valid_role(value):
-        raise PublishError(f"role must be {ROLE_SYNTAX}, got {value!r}")
 
 
 def _check_limits(all_values: Mapping[str, str]) -> None:

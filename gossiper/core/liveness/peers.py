@@ -8,7 +8,7 @@ It runs from ``TRANSITIONS``. Monitors and gossiped heartbeats are two sources o
    member down until ``detection.monitors`` has accepted it.
 3. A generation that has announced its end never becomes alive again.
 4. A member that is convicted repeatedly must keep replying for longer and longer before it is readmitted,
-   unless a role has no leader without it.
+   unless the layer above has waived that probation.
 5. Events are emitted after the change.
 
 Sources: Cassandra's ``Gossiper.markAlive`` and ``convict``, and the incarnation numbers of SWIM (Das et al., 2002).
@@ -22,7 +22,14 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import Final
 
-from gossiper.core.events import EndpointAlive, EndpointDead, EndpointSuspected, EndpointTrusted, EndpointView, Event
+from gossiper.core.events import (
+    EndpointAlive,
+    EndpointDead,
+    EndpointSuspected,
+    EndpointTrusted,
+    EndpointView,
+    MembershipEvent,
+)
 from gossiper.core.liveness.investigation import Investigation
 from gossiper.core.member import NEVER, LivenessState, Member
 from gossiper.core.messages import Liveness
@@ -113,7 +120,7 @@ class PeerLiveness:
         absent: The peers that are not alive.
         investigations: The evidence against each member that is PROBING or SUSPECT.
         slow: The peers whose last reply had a positive health score.
-        is_irreplaceable: A function that returns True if a role has no leader without the member.
+        probation_waivers: The members that are readmitted without a probation.
     """
 
     def __init__(self, table: EndpointTable, overlay: Overlay, on_change: Callable[[Member], None]) -> None:
@@ -121,7 +128,7 @@ class PeerLiveness:
         self.absent: dict[Member, None] = {}
         self.investigations: dict[Member, Investigation] = {}
         self.slow: dict[Member, None] = {}
-        self.is_irreplaceable: Callable[[Member], bool] = lambda _member: False
+        self.probation_waivers: frozenset[Member] = frozenset()
         self._table, self._overlay, self._on_change = table, overlay, on_change
 
     def add(self, member: Member, *, is_confirmed: bool) -> None:
@@ -296,7 +303,7 @@ class PeerLiveness:
             return 0.0
         _, flapping_fraction = self._measure_flapping()
         # Only a majority imposes a probation. Two sides that held each other down would both keep a leader.
-        if flapping_fraction >= 1 / 2 or self.is_irreplaceable(member):
+        if flapping_fraction >= 1 / 2 or member in self.probation_waivers:
             return 0.0
         seconds = self._to_seconds(PROBATION_INTERVALS[count - 1])
         if member.state is LivenessState.RECOVERING:
@@ -321,7 +328,7 @@ class PeerLiveness:
         return intervals * self._table.local.interval_seconds
 
 
-def _build_event(old: EndpointView, new: EndpointView, trigger: Trigger, observers: tuple[str, ...]) -> Event:
+def _build_event(old: EndpointView, new: EndpointView, trigger: Trigger, observers: tuple[str, ...]) -> MembershipEvent:
     if not new.alive:
         return EndpointDead(new.endpoint, old, new, new.status if trigger is Trigger.STOP else "convicted", observers)
     if new.liveness is Liveness.SUSPECT:

@@ -9,8 +9,9 @@ from dataclasses import replace
 import pytest
 from engine_cluster import Cluster, make_converged_cluster
 
+from gossiper.coordination.jobs.effects import JobAdded
 from gossiper.core.application_states import format_left_status, format_removed_status
-from gossiper.core.effects import JobAdded, Publish, ReplyReceived, RequestReceived, SendReply, Stop
+from gossiper.core.effects import Publish, ReplyReceived, RequestReceived, SendReply, Stop
 from gossiper.core.messages import (
     ALL_BUCKETS,
     EndpointState,

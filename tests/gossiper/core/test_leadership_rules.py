@@ -10,11 +10,11 @@ from engine_cluster import WALL
 from scripted_candidate import ROLE, Candidate
 from scripted_peers import GENERATION, LOCAL, STRANGER, list_peers
 
+from gossiper.coordination.events import LeaderChanged
+from gossiper.coordination.jobs.effects import HigherTokenReported, JobAdded
+from gossiper.coordination.roles import Claim, format_rows
 from gossiper.core.effects import (
-    EngineEvent,
     HealthChangeRequested,
-    HigherTokenReported,
-    JobAdded,
     LeaveRequested,
     Notify,
     Publish,
@@ -23,9 +23,8 @@ from gossiper.core.effects import (
     TimerDue,
     Warn,
 )
-from gossiper.core.events import LeaderChanged
 from gossiper.core.messages import GossipDigestSyn, Liveness
-from gossiper.core.roles import Claim, format_rows
+from gossiper.engine import NodeEvent
 from gossiper.limits import TOKEN_MAX
 
 A, B, C, D = list_peers(4)
@@ -107,7 +106,7 @@ def test_silent_leader_is_replaced_only_if_the_others_agree(opinion: Liveness, s
         [JobAdded(ROLE, None, math.inf)],
     ],
 )
-def test_new_candidate_exchanges_digests_and_waits_before_it_claims(events: list[EngineEvent]) -> None:
+def test_new_candidate_exchanges_digests_and_waits_before_it_claims(events: list[NodeEvent]) -> None:
     node = create_candidate(3)
     node.learn_claim(A, Claim(5, 5))
     node.run(2)
@@ -173,7 +172,7 @@ def test_claim_waits_for_the_side_of_a_member_that_returns(seconds: int, *, was_
         (ShutdownRequested(), 0),
     ],
 )
-def test_leader_that_is_not_eligible_resigns(event: EngineEvent, warning_count: int) -> None:
+def test_leader_that_is_not_eligible_resigns(event: NodeEvent, warning_count: int) -> None:
     node = create_leader(1)
     node.handle(event)
     assert (list_changes(node)[1:], node.count_warnings("resigning")) == ([None], warning_count)
@@ -339,7 +338,7 @@ def test_candidate_is_irreplaceable_if_nobody_else_can_lead(other: str) -> None:
     if other == "draining leader":
         node.learn_claim(C, Claim(5, 5))
     node.lose(A)
-    endpoints = [peer for peer in node.peers if node.state.peers.is_irreplaceable(node.get_member(peer))]
+    endpoints = [member.endpoint for member in node.state.peers.probation_waivers]
     assert endpoints == ([A] if other in {"none", "draining local"} else [])
 
 

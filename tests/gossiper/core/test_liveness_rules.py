@@ -188,7 +188,7 @@ def test_only_a_majority_imposes_a_probation(count: int, seconds: int, probation
     node.advance(seconds)
     convict(node, A, 2)
     assert node.state.peers.measure_probation(node.member()) == probation
-    node.state.peers.is_irreplaceable = lambda member: member.endpoint == A
+    node.state.peers.probation_waivers = frozenset({node.member()})
     assert node.state.peers.measure_probation(node.member()) == 0
 
 

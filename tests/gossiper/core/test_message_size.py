@@ -7,7 +7,7 @@ from typing import Final
 import pytest
 from engine_cluster import WALL, Cluster
 
-from gossiper.core.effects import Effect, ReplyReceived, RequestReceived, Send, SendReply
+from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
 from gossiper.core.messages import (
     ALL_BUCKETS,
     PROTOCOL_VERSION,
@@ -21,6 +21,7 @@ from gossiper.core.messages import (
     measure_state,
 )
 from gossiper.core.versions import version_of
+from gossiper.engine import NodeEffect
 from gossiper.limits import METADATA_BYTES_MAX, STATES_BYTES_MAX
 
 A, B = "10.0.0.0:7000", "10.0.0.1:7000"
@@ -49,7 +50,7 @@ def send_syn(cluster: Cluster, syn: GossipDigestSyn) -> GossipDigestAck:
     return ack
 
 
-def list_requests(effects: list[Effect], request_type: type) -> list[Send]:
+def list_requests(effects: list[NodeEffect], request_type: type) -> list[Send]:
     return [effect for effect in effects if isinstance(effect, Send) and isinstance(effect.request, request_type)]
 
 

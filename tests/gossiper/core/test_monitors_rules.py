@@ -20,15 +20,7 @@ from scripted_peers import (
 from gossiper.core.detection.opinions import build_opinion, find_non_live_members
 from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX
 from gossiper.core.detection.relays import REQUESTS_IN_FLIGHT_MAX, SCOUTS_MAX
-from gossiper.core.effects import (
-    Disconnect,
-    Effect,
-    Notify,
-    OpenWatch,
-    SendFailed,
-    ShutdownRequested,
-    WatchEnded,
-)
+from gossiper.core.effects import Disconnect, Notify, OpenWatch, SendFailed, ShutdownRequested, WatchEnded
 from gossiper.core.events import EndpointSuspected
 from gossiper.core.messages import (
     Conviction,
@@ -42,6 +34,7 @@ from gossiper.core.messages import (
     SilentMember,
     Suspicion,
 )
+from gossiper.engine import NodeEffect
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import HEALTH_SCORE_MAX, OBSERVERS_MAX
 
@@ -64,7 +57,7 @@ class Watcher(ScriptedNode):
         """A member that this node does not call."""
         self.effects.clear()
 
-    def execute(self, effect: Effect) -> None:
+    def execute(self, effect: NodeEffect) -> None:
         if isinstance(effect, Disconnect) and effect.peer in self.forgotten:
             self.forgotten.remove(effect.peer)
             self.silent.remove(effect.peer)
@@ -303,7 +296,7 @@ def raise_doubt(node: Watcher, cause: str, *, is_forgotten: bool) -> str:
     return member
 
 
-def is_suspicion(effect: Effect, member: str) -> bool:
+def is_suspicion(effect: NodeEffect, member: str) -> bool:
     return (
         isinstance(effect, Notify) and isinstance(effect.event, EndpointSuspected) and effect.event.endpoint == member
     )

@@ -8,7 +8,7 @@ import pytest
 from members import DROP_FAULT, Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, Leader, LeaderChanged
-from gossiper.core.roles import parse_claims
+from gossiper.coordination.roles import parse_claims
 from gossiper.limits import TOKEN_MAX
 from gossiper.testing import Crossing, Fault
 

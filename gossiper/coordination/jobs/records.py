@@ -15,11 +15,11 @@ from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from gossiper.coordination.roles import format_rows, parse_rows
 from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationState
-from gossiper.core.events import Event, StateChanged
+from gossiper.core.events import MembershipEvent, StateChanged
+from gossiper.core.interface import CoreInterface
 from gossiper.core.member import Member
-from gossiper.core.roles import format_rows, parse_rows
-from gossiper.core.state import ClusterState
 from gossiper.limits import JOB_RECORDS_MAX, ROLES_PER_MEMBER_MAX
 
 #: How far a period may be ahead of the local clock, unless the period itself is longer.
@@ -136,21 +136,21 @@ class RunRecords:
         changed_at: The monotonic time at which this node learned of each record.
     """
 
-    def __init__(self, state: ClusterState) -> None:
+    def __init__(self, core: CoreInterface) -> None:
         self.highest: dict[str, RunRecord] = {}
         self.changed_at: dict[str, float] = {}
-        self._state = state
+        self._core = core
         self._published: dict[Member, dict[str, RunRecord]] = {}
         """The records that each peer publishes."""
 
-    def handle_events(self, events: Iterable[Event]) -> bool:
+    def handle_events(self, events: Iterable[MembershipEvent]) -> bool:
         """Read the records that peers have published, and return True if there were any."""
         has_changed = False
         for event in events:
             if isinstance(event, StateChanged) and ApplicationState.JOB_RUNS not in event.keys:
                 continue
-            member = self._state.table.get(getattr(event, "endpoint", ""))
-            if member is None or member is self._state.table.local or ApplicationState.JOB_RUNS not in member.values:
+            member = self._core.get_member(getattr(event, "endpoint", ""))
+            if member is None or member is self._core.local or ApplicationState.JOB_RUNS not in member.values:
                 continue
             self._published[member] = parse_records(member.get(ApplicationState.JOB_RUNS))
             self.merge(self._published[member])
@@ -159,8 +159,8 @@ class RunRecords:
 
     def merge(self, *sources: Mapping[str, RunRecord]) -> None:
         """Keep those of the records in ``sources`` that are higher than the known ones."""
-        highest = merge_records((self.highest, *sources), self._state.now.wall_ms)
-        changed_at = dict.fromkeys(highest, self._state.now.monotonic)
+        highest = merge_records((self.highest, *sources), self._core.now.wall_ms)
+        changed_at = dict.fromkeys(highest, self._core.now.monotonic)
         for role, record in highest.items():
             if record == self.highest.get(role):
                 changed_at[role] = self.changed_at[role]
@@ -168,18 +168,17 @@ class RunRecords:
 
     def start_round(self) -> None:
         """Forget what former members have published, and apply any change of the clock."""
-        table = self._state.table
-        self._published = {peer: each for peer, each in self._published.items() if table.get(peer.endpoint) is peer}
+        self._published = {peer: each for peer, each in self._published.items() if self._core.is_known(peer)}
         self.merge(*self._published.values())
 
     def find_recent(self) -> dict[str, RunRecord]:
         """Return the records except those of deleted jobs, whose period ended over ``GONE_EXPIRE_SECONDS`` ago."""
-        oldest_ms = self._state.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
+        oldest_ms = self._core.now.wall_ms - 1000 * GONE_EXPIRE_SECONDS
         return {role: record for role, record in self.highest.items() if _get_end_ms(record) >= oldest_ms}
 
     def build_value(self, led_roles: Collection[str]) -> str | None:
         """Return the JOB_RUNS value that this node should publish."""
-        published = parse_records(self._state.table.local.get(ApplicationState.JOB_RUNS))
+        published = parse_records(self._core.local.get(ApplicationState.JOB_RUNS))
         roles = [role for role in self.highest if role in led_roles]
         for role, record in self.find_recent().items():
             if role in led_roles:

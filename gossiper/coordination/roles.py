@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from gossiper.core.application_states import ApplicationState
 from gossiper.core.member import Member
+from gossiper.errors import PublishError
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
 
 #: The application state whose value makes a member a candidate for that role.
@@ -38,6 +39,13 @@ SUSPENDED_CLAIM: Final = Claim(passed_token=TOKEN_MAX, has_job=1)
 def is_valid_role(role: str) -> bool:
     """Return True if ``role`` can be the name of a role."""
     return role.isprintable() and 0 < len(role.encode()) <= ROLE_BYTES_MAX
+
+
+def check_published_role(values: Mapping[str, str | None]) -> None:
+    """Raise ``PublishError`` if ``values`` would make a member a candidate for a role that nobody can lead."""
+    role = values.get(ROLE_KEY)
+    if role is not None and not is_valid_role(role):
+        raise PublishError(f"role must be {ROLE_SYNTAX}, got {role!r}")
 
 
 def parse_rows(value: str | None, width: int, count_max: int = ROLES_PER_MEMBER_MAX + 1) -> dict[str, list[int]]:

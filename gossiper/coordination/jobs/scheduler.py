@@ -25,28 +25,27 @@ from enum import Enum, auto
 from itertools import chain, islice, takewhile
 from typing import Final
 
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.effects import (
-    Count,
-    Effect,
+from gossiper.coordination.election.leadership import Leadership
+from gossiper.coordination.jobs.effects import (
     EndRun,
     GuardExpired,
+    HigherTokenReported,
     JobAdded,
+    JobEffect,
     JobEvent,
     JobsStopping,
     RecordsSaved,
     RunFinished,
     SaveRecords,
     StartRun,
-    Warn,
 )
-from gossiper.core.election.leadership import Leadership
-from gossiper.core.events import Event
-from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.jobs.records import Outcome, RunRecord, RunRecords
-from gossiper.core.jobs.schedule import CronSchedule, Schedule, to_datetime
+from gossiper.coordination.jobs.periods import CronSchedule, Schedule, to_datetime
+from gossiper.coordination.jobs.records import Outcome, RunRecord, RunRecords
+from gossiper.core.application_states import ApplicationState
+from gossiper.core.effects import Count, Warn
+from gossiper.core.events import MembershipEvent
+from gossiper.core.interface import CoreInterface
 from gossiper.core.member import NEVER
-from gossiper.core.state import ClusterState
 from gossiper.core.timer import Timer
 from gossiper.limits import TOKEN_MAX
 
@@ -125,20 +124,18 @@ class _Job:
 
 
 class Scheduler:
-    """The local jobs. The engine calls :meth:`step` after every event, when the leaders are final.
+    """The local jobs. The layer calls :meth:`step` after every event, when the leaders are final.
 
     Attributes:
         records: The latest run of each job in the cluster.
         timer: The time at which :meth:`step` must be called, even if nothing else happens.
     """
 
-    def __init__(
-        self, state: ClusterState, local: LocalEndpoint, leadership: Leadership, saved: Mapping[str, RunRecord]
-    ) -> None:
-        self._state, self._local, self._leadership = state, local, leadership
-        self.records = RunRecords(state)
+    def __init__(self, core: CoreInterface, leadership: Leadership, saved: Mapping[str, RunRecord]) -> None:
+        self._core, self._leadership = core, leadership
+        self.records = RunRecords(core)
         self.records.merge(saved)
-        self.timer = Timer(state.table)
+        self.timer = Timer(core)
         self._jobs: dict[str, _Job] = {}
         self._saved = self.records.highest
         """The records that were last sent to the disk."""
@@ -149,7 +146,7 @@ class Scheduler:
 
     # -- input -------------------------------------------------------------------------------------------------------
 
-    def handle_events(self, events: Iterable[Event]) -> None:
+    def handle_events(self, events: Iterable[MembershipEvent]) -> None:
         """Learn of the records in changes to the cluster view."""
         self._needs_step |= self.records.handle_events(events)
 
@@ -159,19 +156,21 @@ class Scheduler:
             self.records.start_round()
             self._needs_step = True
 
-    def handle(self, event: JobEvent) -> list[Effect]:
+    def handle(self, event: JobEvent) -> list[JobEffect]:
         """Apply a request or a report from the shell."""
         self._needs_step = True
         match event:
             case JobAdded(role, schedule, timeout_seconds):
-                self._add(_Job(role, schedule, timeout_seconds, self._state.now.monotonic))
+                self._add(_Job(role, schedule, timeout_seconds, self._core.now.monotonic))
+            case HigherTokenReported(role, token):
+                self._leadership.record_stored_token(role, token)
             case JobsStopping():
                 self._is_stopping = True
             case RecordsSaved(records, previous):
                 self._handle_save(records, previous)
             case GuardExpired(role):
                 if (run := self._jobs[role].run) is not None and run.stage is _Stage.EXECUTING:
-                    run.deadline = self._state.now.monotonic
+                    run.deadline = self._core.now.monotonic
             case RunFinished(role, outcome):
                 return self._finish(self._jobs[role], outcome)
         return []
@@ -188,7 +187,7 @@ class Scheduler:
             run = job.run
             if run is None or run.stage is not _Stage.SAVING or records.get(role) != run.record:
                 continue
-            run.deadline = self._state.now.monotonic
+            run.deadline = self._core.now.monotonic
             # Workers of one machine share the file. One that has not been discovered yet may have been first.
             other = previous.get(role)
             if other is not None and (other.period_ms, other.attempt) == (run.record.period_ms, run.record.attempt):
@@ -196,13 +195,13 @@ class Scheduler:
 
     # -- steps -------------------------------------------------------------------------------------------------------
 
-    def step(self, *, have_leaders_changed: bool) -> list[Effect]:
+    def step(self, *, have_leaders_changed: bool) -> list[JobEffect]:
         """Advance the jobs, publish and save the records, and return the effects."""
         if not (self._needs_step or have_leaders_changed or self.timer.has_fired):
             return []
         self._needs_step = False
         self.timer.clear()
-        effects: list[Effect] = []
+        effects: list[JobEffect] = []
         for job in self._jobs.values():
             if job.run is not None:
                 effects += self._advance(job, job.run)
@@ -214,9 +213,9 @@ class Scheduler:
             effects.append(SaveRecords(self._saved))
         return effects
 
-    def prepare_shutdown(self) -> list[Effect]:
+    def prepare_shutdown(self) -> list[JobEffect]:
         """Record the runs as interrupted, and publish that while this generation still can."""
-        effects: list[Effect] = []
+        effects: list[JobEffect] = []
         for job in self._jobs.values():
             if job.run is not None:
                 effects += self._interrupt(job, job.run)
@@ -227,32 +226,29 @@ class Scheduler:
     def _publish_if_possible(self) -> None:
         # A forced version advances the heartbeat, which must not outrun the clock. Only a resignation cannot wait.
         has_resigned = not all(map(self._leadership.get_token, self._led_roles))
-        if has_resigned or self._local.next_version() is not None:
+        if has_resigned or self._core.has_free_version:
             self._publish()
 
     def _publish(self) -> None:
-        local = self._state.table.local
         self._led_roles = set(filter(self._leadership.get_token, self._jobs))
-        value = self.records.build_value(self._led_roles)
-        if value != local.get(ApplicationState.JOB_RUNS) and self._local.can_publish:
-            self._local.publish_managed({ApplicationState.JOB_RUNS: value})
+        version = self._core.publish({ApplicationState.JOB_RUNS: self.records.build_value(self._led_roles)})
         for job in self._jobs.values():
             if job.run is not None and job.run.stage is _Stage.ANNOUNCING and not job.run.version:
-                job.run.version = local.states_version
+                job.run.version = version
 
     def _ensure_current_view(self) -> bool:
         """Return True if the view is current, and otherwise request the exchanges that make it so."""
-        if self._leadership.contact.is_view_current:
+        if self._core.is_view_current:
             return True
         self._needs_step = True
         if self.timer.has_come(self._exchange_at):
-            self._exchange_at = self._state.now.monotonic + self._state.table.local.interval_seconds / 2
-            self._leadership.contact.request_exchanges()
+            self._exchange_at = self._core.now.monotonic + self._core.local.interval_seconds / 2
+            self._core.refresh_view()
         return False
 
     # -- before a run ------------------------------------------------------------------------------------------------
 
-    def _plan(self, job: _Job) -> list[Effect]:
+    def _plan(self, job: _Job) -> list[JobEffect]:
         """As the leader, record an unfinished attempt as lost, or start the attempt that is due."""
         last = self.records.highest.get(job.role, _NO_RUN)
         if job.schedule is not None:
@@ -264,13 +260,13 @@ class Scheduler:
             return self._record_loss(job, last) if self._ensure_current_view() else []
         return self._plan_call(job, last) if job.schedule is None else self._plan_period(job, last)
 
-    def _plan_call(self, job: _Job, last: RunRecord) -> list[Effect]:
+    def _plan_call(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Call a job without a schedule, unless it has returned in this tenure."""
         if job.finished_token == self._leadership.get_token(job.role):
             return []
         return self._start(job, last, _continue_after(last, self._build_first_attempt(job, last)))
 
-    def _plan_period(self, job: _Job, last: RunRecord) -> list[Effect]:
+    def _plan_period(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Start the current period if it is due, and otherwise continue the recorded one."""
         first = self._build_first_attempt(job, last)
         if self._is_due(job, last):
@@ -285,7 +281,7 @@ class Scheduler:
 
     def _update_period(self, job: _Job, schedule: Schedule) -> None:
         """Make ``job.period`` the current period, and request a step at its end."""
-        now = self._state.now
+        now = self._core.now
         if not job.period[0] <= now.wall_ms < job.period[1]:
             job.period = schedule.find_period(now.wall_ms)
         self.timer.wake_at(now.monotonic + max(0.001, job.period[1] / 1000 - now.wall))
@@ -299,14 +295,14 @@ class Scheduler:
             outcome=Outcome.RUNNING,
             token=self._leadership.get_token(job.role),
             next_ms=end_ms,
-            started_ms=self._state.now.wall_ms,
+            started_ms=self._core.now.wall_ms,
             owed_ms=start_ms,
             crash_count=last.crash_count,
         )
 
     def _is_due(self, job: _Job, last: RunRecord) -> bool:
         """Return True if the current period of a periodic job takes the place of the recorded one."""
-        now, start_ms = self._state.now, job.period[0]
+        now, start_ms = self._core.now, job.period[0]
         # Only the latest period is recorded, so an earlier one may have succeeded already.
         if start_ms <= last.period_ms:
             return False
@@ -317,7 +313,7 @@ class Scheduler:
         added_ms = now.wall_ms - round(1000 * (now.monotonic - job.added_at))
         return added_ms - start_ms <= FIRST_CRON_DELAY_MS_MAX
 
-    def _correct_next_run(self, job: _Job, last: RunRecord) -> list[Effect]:
+    def _correct_next_run(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Let the recorded period end with the current one, so that all members know when a run is owed.
 
         A job without a periodic record gets a SCHEDULED record.
@@ -331,9 +327,9 @@ class Scheduler:
         record = last if last.is_periodic else _NO_RUN._replace(period_ms=last.period_ms)
         revision, token = min(record.revision + 1, TOKEN_MAX), self._leadership.get_token(job.role)
         self.records.merge({job.role: record._replace(revision=revision, token=token, next_ms=job.period[1])})
-        return _report_skips(job, last, self._state.now.wall_ms)
+        return _report_skips(job, last, self._core.now.wall_ms)
 
-    def _report_omitted_period(self, job: _Job, last: RunRecord) -> list[Effect]:
+    def _report_omitted_period(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Warn once about a current period that is not due, unless ``last`` is one of its attempts."""
         start_ms = job.period[0]
         is_attempted = last.period_ms == start_ms and last.attempt > 0
@@ -347,12 +343,12 @@ class Scheduler:
         text = f"the job {job.role!r} starts no run for its period of {_format_time(start_ms)}, because {reason}"
         return [Warn(None, text)]
 
-    def _start(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[Effect]:
+    def _start(self, job: _Job, last: RunRecord, attempt: RunRecord) -> list[JobEffect]:
         """Send ``attempt`` to the disk, unless it must still wait."""
         if not (self.timer.has_come(self._find_start_time(job, last, attempt)) and self._ensure_current_view()):
             return []
         # Until it is on disk, the attempt is kept out of the records that are published.
-        now = self._state.now.monotonic
+        now = self._core.now.monotonic
         job.run = _Run(attempt, _Stage.SAVING, deadline=now + RECORD_WAIT_SECONDS, started_at=now)
         self.timer.wake_at(job.run.deadline)
         effects = _report_skips(job, last, attempt.period_ms)
@@ -368,16 +364,16 @@ class Scheduler:
             return NEVER
         return self.records.changed_at[job.role] + _compute_delay(last, attempt.period_ms)
 
-    def _record_loss(self, job: _Job, last: RunRecord) -> list[Effect]:
+    def _record_loss(self, job: _Job, last: RunRecord) -> list[JobEffect]:
         """Record that the attempt of another tenure has not finished."""
-        is_stable = not last.is_periodic and self._state.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
+        is_stable = not last.is_periodic and self._core.now.wall_ms - last.started_ms > 1000 * STABLE_SECONDS
         crash_count = 1 if is_stable else min(last.crash_count + 1, len(CRASH_SECONDS))
-        self.timer.wake_at(self._state.now.monotonic)
+        self.timer.wake_at(self._core.now.monotonic)
         return self._record(job, last._replace(crash_count=crash_count), Outcome.LOST)
 
     # -- during a run ------------------------------------------------------------------------------------------------
 
-    def _advance(self, job: _Job, run: _Run) -> list[Effect]:
+    def _advance(self, job: _Job, run: _Run) -> list[JobEffect]:
         if run.stage is _Stage.ENDING:
             if self.timer.has_come(run.deadline):
                 # A thread cannot be cancelled, so only another member can run the job until it returns.
@@ -389,12 +385,12 @@ class Scheduler:
         if run.stage is _Stage.EXECUTING:
             return self._supervise(job, run)
         # A run that has waited through a pause or a partition must not start long after its period.
-        is_outdated = 0 < run.record.next_ms < self._state.now.wall_ms - 1000 * 2 * RECORD_WAIT_SECONDS
+        is_outdated = 0 < run.record.next_ms < self._core.now.wall_ms - 1000 * 2 * RECORD_WAIT_SECONDS
         if self._is_stopping or is_outdated:
             return self._interrupt(job, run)
         return self._announce(job, run)
 
-    def _announce(self, job: _Job, run: _Run) -> list[Effect]:
+    def _announce(self, job: _Job, run: _Run) -> list[JobEffect]:
         """Wait until the record is on disk and on a peer, and then execute the run."""
         self._needs_step = True  # Any reply may be the acknowledgment.
         if run.stage is _Stage.SAVING:
@@ -405,7 +401,7 @@ class Scheduler:
         if self.records.highest.get(job.role) != run.record:  # Another leader has made this attempt, or a later one.
             job.run = None
             return []
-        peers = self._state.peers.live
+        peers = self._core.live_peers
         is_acknowledged = not peers or any(0 < run.version <= peer.acked_local_version for peer in peers)
         if not (is_acknowledged or self.timer.has_come(run.deadline)):
             return []
@@ -414,8 +410,8 @@ class Scheduler:
             return self._execute(job, run)
         return []
 
-    def _execute(self, job: _Job, run: _Run) -> list[Effect]:
-        now, record = self._state.now, run.record
+    def _execute(self, job: _Job, run: _Run) -> list[JobEffect]:
+        now, record = self._core.now, run.record
         self._enter(run, _Stage.EXECUTING, job.timeout_seconds)
         if job.schedule is not None:
             # Without a timeout, a process that hangs during a run must still lose the role eventually.
@@ -423,27 +419,27 @@ class Scheduler:
             self._leadership.set_busy(job.role, period_deadline if run.deadline == math.inf else run.deadline)
         return [StartRun(job.role, record.token, record.period_ms, record.attempt)]
 
-    def _supervise(self, job: _Job, run: _Run) -> list[Effect]:
+    def _supervise(self, job: _Job, run: _Run) -> list[JobEffect]:
         # A leader on the other side of a partition may have written a higher record, but this run goes on.
         # Without a current view, the record could be that of a successor.
         last = self.records.highest.get(job.role, _NO_RUN)
         if last != run.record and self._ensure_current_view():
             if job.schedule is None:
-                run.record = run.record._replace(period_ms=_choose_period_after(last, self._state.now.wall_ms))
+                run.record = run.record._replace(period_ms=_choose_period_after(last, self._core.now.wall_ms))
             elif last.period_ms == run.record.period_ms and last.outcome != Outcome.SUCCEEDED:
                 run.record = run.record._replace(attempt=last.attempt, revision=min(last.revision + 1, TOKEN_MAX))
             self.records.merge({job.role: run.record})
         return self._end(job, run, Outcome.TIMED_OUT) if self.timer.has_come(run.deadline) else []
 
-    def _end(self, job: _Job, run: _Run, outcome: Outcome) -> list[Effect]:
+    def _end(self, job: _Job, run: _Run, outcome: Outcome) -> list[JobEffect]:
         self._enter(run, _Stage.ENDING, STUCK_SECONDS)
         return [EndRun(job.role), *self._conclude(job, run, outcome)]
 
     def _enter(self, run: _Run, stage: _Stage, seconds: float) -> None:
-        run.stage, run.deadline = stage, self._state.now.monotonic + seconds
+        run.stage, run.deadline = stage, self._core.now.monotonic + seconds
         self.timer.wake_at(run.deadline)
 
-    def _interrupt(self, job: _Job, run: _Run) -> list[Effect]:
+    def _interrupt(self, job: _Job, run: _Run) -> list[JobEffect]:
         if run.stage is _Stage.EXECUTING:
             return self._end(job, run, Outcome.INTERRUPTED)
         if run.stage in (_Stage.SAVING, _Stage.ANNOUNCING):
@@ -453,7 +449,7 @@ class Scheduler:
 
     # -- after a run -------------------------------------------------------------------------------------------------
 
-    def _finish(self, job: _Job, outcome: Outcome) -> list[Effect]:
+    def _finish(self, job: _Job, outcome: Outcome) -> list[JobEffect]:
         run, job.run = job.run, None
         self._leadership.set_suspended(job.role, is_suspended=False)
         if run is None:
@@ -461,7 +457,7 @@ class Scheduler:
         if outcome is Outcome.SUCCEEDED:
             # Record the end, or a long run would leave its job overdue. It is derived from the duration, because a wall
             # clock that has briefly jumped ahead would hide the next outage. A lasting jump makes the job overdue once.
-            duration_ms = round(1000 * (self._state.now.monotonic - run.started_at))
+            duration_ms = round(1000 * (self._core.now.monotonic - run.started_at))
             run.record = run.record._replace(owed_ms=run.record.started_ms + duration_ms)
         if run.stage is _Stage.EXECUTING:
             return self._conclude(job, run, outcome)
@@ -470,9 +466,9 @@ class Scheduler:
             return self._record(job, run.record, outcome)
         return []
 
-    def _conclude(self, job: _Job, run: _Run, outcome: Outcome) -> list[Effect]:
+    def _conclude(self, job: _Job, run: _Run, outcome: Outcome) -> list[JobEffect]:
         """Record the outcome of the local attempt, and pass the role on if it keeps failing."""
-        now, record = self._state.now, run.record._replace(crash_count=0)
+        now, record = self._core.now, run.record._replace(crash_count=0)
         if job.schedule is not None:
             self._leadership.set_busy(job.role, now.monotonic + RECOVERY_SECONDS)
         elif now.wall_ms - record.started_ms > 1000 * STABLE_SECONDS:
@@ -488,9 +484,9 @@ class Scheduler:
             job.failure_count = 0
         return effects
 
-    def _record(self, job: _Job, record: RunRecord, outcome: Outcome) -> list[Effect]:
+    def _record(self, job: _Job, record: RunRecord, outcome: Outcome) -> list[JobEffect]:
         """Record the end of an attempt, and abandon its period if that was the last one."""
-        effects: list[Effect] = [Count("gossiper_job_runs_total", outcome.name.lower(), 1, "outcome")]
+        effects: list[JobEffect] = [Count("gossiper_job_runs_total", outcome.name.lower(), 1, "outcome")]
         # The shell logs an exception, and the end of a tenure is the normal end of a job without a schedule.
         if outcome in (Outcome.LOST, Outcome.TIMED_OUT) or (outcome is Outcome.INTERRUPTED and record.is_periodic):
             text = f"attempt {record.attempt} of the job {job.role!r} {_DESCRIPTIONS[outcome]}"
@@ -532,7 +528,7 @@ def _choose_period_after(last: RunRecord, now_ms: int) -> int:
     return max(now_ms, last.period_ms + 1)
 
 
-def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[Effect]:
+def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[JobEffect]:
     """Report the periods that were due after ``last`` and before ``until_ms``, when that record is replaced."""
     if not last.is_periodic or last.next_ms >= until_ms:
         return []
@@ -547,7 +543,7 @@ def _report_skips(job: _Job, last: RunRecord, until_ms: int) -> list[Effect]:
     return [Count("gossiper_job_periods_skipped_total", job.role, count, "role"), Warn(None, text)]
 
 
-def _report_abandonment(role: str, record: RunRecord) -> list[Effect]:
+def _report_abandonment(role: str, record: RunRecord) -> list[JobEffect]:
     period = _format_time(record.period_ms)
     text = f"the job {role!r} has abandoned the period of {period} after {record.attempt} attempt(s)"
     return [Count("gossiper_job_periods_abandoned_total", role, 1, "role"), Warn(None, text)]

@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from gossiper.core.effects import Effect, Warn
-from gossiper.core.events import Event
-from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.state import ClusterState
+from gossiper.core.events import MembershipEvent
+from gossiper.core.interface import CoreInterface
 from gossiper.errors import PublishError
 from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 
@@ -20,15 +19,15 @@ from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 class SavedMaps:
     """Copies the keys of saved maps from the states of peers to the local one."""
 
-    def __init__(self, state: ClusterState, local: LocalEndpoint) -> None:
-        self._state, self._local = state, local
+    def __init__(self, core: CoreInterface) -> None:
+        self._core = core
         self._names: dict[str, str] = {}
         """The name of each saved map, by its key."""
 
-    def handle_events(self, events: Iterable[Event]) -> None:
+    def handle_events(self, events: Iterable[MembershipEvent]) -> None:
         """Read the keys of the members that have changed."""
         for event in events:
-            member = self._state.table.get(getattr(event, "endpoint", ""))
+            member = self._core.get_member(getattr(event, "endpoint", ""))
             if member is None:
                 continue
             for key, value in member.values.items():
@@ -37,12 +36,10 @@ class SavedMaps:
 
     def publish(self) -> list[Effect]:
         """Publish the keys that the local state lacks."""
-        local = self._state.table.local
+        local = self._core.local
         missing = {key: name for key, name in self._names.items() if local.get(key) is None}
-        if not missing or not self._local.can_publish:
-            return []
         try:
-            self._local.publish_managed(missing)
+            self._core.publish(missing)
         except PublishError as error:
             return [Warn("saved_maps", f"this member cannot pass on the record of saved maps: {error}")]
         return []
