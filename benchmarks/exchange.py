@@ -25,10 +25,10 @@ from benchmarks.engines import create_engine, create_exchange, overwrite_state
 from benchmarks.peers import CASSANDRA, CHITCHAT, MEMBERLIST, Peer, skip_if_unavailable
 from benchmarks.states import Difference, build_snapshot, parse_state
 from gossiper.core.detection.watches import WATCH_HEARTBEATS
-from gossiper.core.effects import ReplyReceived, RequestReceived, Send, SendReply
-from gossiper.core.exchange.schedule import IDLE_ROUNDS
-from gossiper.core.messages import GossipDigestAck2, GossipDigestSyn, Heartbeat, Request, WatchRequest
-from gossiper.core.versions import Now
+from gossiper.core.exchange.rounds import IDLE_ROUNDS
+from gossiper.core.model.effects import ReplyReceived, RequestReceived, Send, SendReply
+from gossiper.core.model.messages import GossipDigestAck2, GossipDigestSyn, Heartbeat, Request, WatchRequest
+from gossiper.core.model.versions import Now
 from gossiper.wire import codec
 
 MONITORS: Final = "gossiper, monitors"

@@ -17,7 +17,7 @@ from unittest import mock
 from benchmarks.engines import add_members
 from gossiper import AsyncGossiper, EndpointAlive, EndpointDead, EventsMissed, StateChanged
 from gossiper.core.dissemination.rumours import RumourQueue
-from gossiper.core.versions import Now
+from gossiper.core.model.versions import Now
 from gossiper.testing import MemoryCluster, MemoryNetwork, VirtualClock
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind
 

@@ -25,8 +25,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from gossiper.core.messages import PROTOCOL_VERSION, EndpointState, VersionedValue
-from gossiper.core.versions import version_of
+from gossiper.core.model.messages import PROTOCOL_VERSION, EndpointState, VersionedValue
+from gossiper.core.model.versions import version_of
 
 EPOCH_SECONDS: Final = 1_700_000_000.0
 INTERVAL_MS: Final = 1000

@@ -23,10 +23,10 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from gossiper.core.application_states import Status, can_transition
-from gossiper.core.endpoints import canonical_endpoint
-from gossiper.core.events import EndpointView
-from gossiper.core.messages import Liveness
+from gossiper.core.model.application_states import Status, can_transition
+from gossiper.core.model.endpoints import canonical_endpoint
+from gossiper.core.model.events import EndpointView
+from gossiper.core.model.messages import Liveness
 from gossiper.errors import CallError, GossipError, LifecycleError, NotRunningError, PublishError, RemoteError
 from gossiper.explain.text import WIDTH_MAX, format_explanation
 from gossiper.member.gossiper import AsyncGossiper

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from gossiper.coordination.roles import check_published_role
-from gossiper.core.application_states import is_valid_key
-from gossiper.core.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
-from gossiper.core.identity.local import check_values
-from gossiper.core.messages import States
+from gossiper.core.model.application_states import is_valid_key
+from gossiper.core.model.endpoints import Networks, canonical_endpoint, expand_port_range, parse_endpoint
+from gossiper.core.model.messages import States
+from gossiper.core.state.local import check_values
 from gossiper.errors import ConfigError, ConfigTypeError, PublishError
 from gossiper.limits import CLUSTER_NAME_BYTES_MAX, ENDPOINTS_MAX, INTERVAL_MS_MAX, INTERVAL_MS_MIN
 from gossiper.seeds import parse_entries

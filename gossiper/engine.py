@@ -14,10 +14,10 @@ from gossiper.coordination.events import Event
 from gossiper.coordination.jobs.effects import JobEffect, JobEvent
 from gossiper.coordination.jobs.records import RunRecord
 from gossiper.coordination.layer import Coordination
-from gossiper.core.effects import Effect, EngineEvent, Notify, TimerDue
 from gossiper.core.engine import EngineConfig, MembershipEngine
 from gossiper.core.interface import CoreInterface
-from gossiper.core.versions import Now
+from gossiper.core.model.effects import Effect, EngineEvent, Notify, TimerDue
+from gossiper.core.model.versions import Now
 
 NodeEvent = EngineEvent | JobEvent
 """An input of either layer."""

@@ -51,7 +51,7 @@ GENERATION_AHEAD_SECONDS_MAX: Final = 86_400
 #    half of ``STATES_BYTES_MAX``. Every message with states therefore carries at least one.
 # 2. The application cannot crowd out the managed keys, such as STATUS, HEALTH and LEADERSHIP. They have bytes and
 #    keys of their own, and the oldest tombstones are purged whenever a new value needs their space.
-# 3. The owner rejects a value that exceeds a limit before it changes anything (``identity.local.check_values``).
+# 3. The owner rejects a value that exceeds a limit before it changes anything (``state.local.check_values``).
 # 4. A receiver checks each delta and the result of merging it (``messages.is_within_state_limits``), so it never holds
 #    a state that its own peers would reject.
 

@@ -32,7 +32,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from gossiper.core.endpoints import canonical_endpoint, expand_port_range, parse_endpoint
+from gossiper.core.model.endpoints import canonical_endpoint, expand_port_range, parse_endpoint
 from gossiper.errors import ConfigError, SeedError
 from peerkit.logs import LogLimiter, get_logger
 

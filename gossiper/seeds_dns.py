@@ -15,7 +15,7 @@ from dns.asyncresolver import Resolver
 from dns.exception import DNSException
 from dns.resolver import NXDOMAIN, LifetimeTimeout, NoAnswer
 
-from gossiper.core.endpoints import format_endpoint
+from gossiper.core.model.endpoints import format_endpoint
 from gossiper.errors import SeedError
 
 #: The timeout for resolving one name, including retries and all SRV targets. Most stub resolvers use the same value.

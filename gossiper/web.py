@@ -31,9 +31,9 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qs
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.events import EndpointView
-from gossiper.core.messages import Liveness
+from gossiper.core.model.application_states import GONE_STATUSES
+from gossiper.core.model.events import EndpointView
+from gossiper.core.model.messages import Liveness
 from gossiper.errors import GossipError, NotRunningError
 from gossiper.explain.text import format_explanation
 from gossiper.member.gossiper import AsyncGossiper, Gossiper

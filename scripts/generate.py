@@ -15,7 +15,7 @@ from pathlib import Path
 import antientropy.repair.metrics as antientropy
 import gossiper.metrics as gossiper
 import gossiper_tools.kvstore.metrics as kvstore
-from gossiper.core.liveness.peers import TRANSITIONS
+from gossiper.core.state.liveness import TRANSITIONS
 from scripts.liveness_diagram import render_diagram
 
 DIAGRAM_PATH = Path("docs/liveness.svg")

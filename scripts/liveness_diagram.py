@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from gossiper.core.liveness.peers import Action, Trigger
-from gossiper.core.member import LivenessState
+from gossiper.core.model.member import LivenessState
+from gossiper.core.state.liveness import Action, Trigger
 
 Transitions = Mapping[tuple[LivenessState, Trigger], tuple[LivenessState, Action]]
 

@@ -28,25 +28,30 @@ RESULTS_DIRECTORY: Final = ROOT / "build" / "mutate"
 KILLED_PERCENT_MIN: Final = 90
 OUTCOMES: Final = ("killed", "timeout", "survived", "unreached")
 SURVIVOR_OUTCOMES: Final = ("survived", "unreached")
-LIVENESS_TESTS: Final = "gossiper/core/test_monitors_rules.py gossiper/core/test_watches.py"
-ROLE_TESTS: Final = "gossiper/core/test_leadership_rules.py gossiper/core/test_job_rules.py"
+LIVENESS_TESTS: Final = "gossiper/core/detection/test_monitors_rules.py gossiper/core/detection/test_watches.py"
+ROLE_TESTS: Final = (
+    "gossiper/coordination/election/test_leadership_rules.py gossiper/coordination/jobs/test_job_rules.py"
+)
 
 #: Maps a name to a module and its test files, which are relative to ``tests/``. List only fast files.
 TARGETS: Final = {
-    "state": ("gossiper/core/state.py", "gossiper/core/test_state_rules.py gossiper/core/test_verdicts.py"),
-    "table": ("gossiper/core/table.py", "gossiper/core/test_table.py"),
-    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/test_digest_rules.py"),
-    "failure_detector": ("gossiper/core/failure_detector.py", "gossiper/core/test_failure_detector.py"),
+    "state": (
+        "gossiper/core/state/cluster.py",
+        "gossiper/core/state/test_state_rules.py gossiper/core/state/test_verdicts.py",
+    ),
+    "table": ("gossiper/core/state/table.py", "gossiper/core/state/test_table.py"),
+    "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/exchange/test_digest_rules.py"),
+    "failure_detector": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py"),
     "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
     "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
-    "peers": ("gossiper/core/liveness/peers.py", "gossiper/core/test_liveness_rules.py"),
-    "watches": ("gossiper/core/detection/watches.py", "gossiper/core/test_watches.py"),
-    "local_health": ("gossiper/core/liveness/local_health.py", "gossiper/core/test_local_health.py"),
-    "overlay": ("gossiper/core/overlay.py", "gossiper/core/test_overlay.py"),
-    "lifecycle": ("gossiper/core/lifecycle.py", "gossiper/core/test_lifecycle_rules.py"),
+    "peers": ("gossiper/core/state/liveness.py", "gossiper/core/state/test_liveness_rules.py"),
+    "watches": ("gossiper/core/detection/watches.py", "gossiper/core/detection/test_watches.py"),
+    "local_health": ("gossiper/core/detection/local_health.py", "gossiper/core/detection/test_local_health.py"),
+    "overlay": ("gossiper/core/state/overlay.py", "gossiper/core/state/test_overlay.py"),
+    "lifecycle": ("gossiper/core/lifecycle/phases.py", "gossiper/core/lifecycle/test_lifecycle_rules.py"),
     "leadership": ("gossiper/coordination/election/leadership.py", ROLE_TESTS),
-    "scheduler": ("gossiper/coordination/jobs/scheduler.py", "gossiper/core/test_job_rules.py"),
-    "job_records": ("gossiper/coordination/jobs/records.py", "gossiper/core/test_job_rules.py"),
+    "scheduler": ("gossiper/coordination/jobs/scheduler.py", "gossiper/coordination/jobs/test_job_rules.py"),
+    "job_records": ("gossiper/coordination/jobs/records.py", "gossiper/coordination/jobs/test_job_rules.py"),
     "credentials": ("peerkit/tls/credentials.py", "peerkit/test_secret_credentials.py"),
     "admission": ("peerkit/rpc/admission.py", "peerkit/test_admission_limits.py peerkit/test_authorization.py"),
     "tombstones": (

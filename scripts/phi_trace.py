@@ -21,7 +21,7 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from gossiper import GossipConfig, Gossiper
-from gossiper.core.messages import Liveness
+from gossiper.core.model.messages import Liveness
 from gossiper.member.reports import PhiReport
 
 PICTURE: Final = Path(__file__).resolve().parent.parent / "docs" / "phi.svg"

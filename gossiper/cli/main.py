@@ -11,7 +11,7 @@ import click
 
 from gossiper.cli.tls import tls
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import canonical_endpoint, is_port
+from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper.errors import GossipError, LocalStateError
 from gossiper.member.persistence import MemberFiles, reset_identity
 from peerkit.cli import (

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from gossiper.admin import GossipAdmin
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import is_port, parse_endpoint
+from gossiper.core.model.endpoints import is_port, parse_endpoint
 from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_to_dict

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossiper.core.events import EndpointView, MembershipEvent
+from gossiper.core.model.events import EndpointView, MembershipEvent
 
 
 @dataclass(frozen=True, slots=True)

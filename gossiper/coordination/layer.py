@@ -18,7 +18,8 @@ from gossiper.coordination.jobs.scheduler import Scheduler
 from gossiper.coordination.owners import Owners
 from gossiper.coordination.roles import check_published_role
 from gossiper.coordination.saved_maps import SavedMaps
-from gossiper.core.effects import (
+from gossiper.core.interface import CoreInterface
+from gossiper.core.model.effects import (
     Effect,
     EngineEvent,
     LeaveRequested,
@@ -28,8 +29,7 @@ from gossiper.core.effects import (
     SendFailed,
     ShutdownRequested,
 )
-from gossiper.core.events import MembershipEvent
-from gossiper.core.interface import CoreInterface
+from gossiper.core.model.events import MembershipEvent
 
 
 class Coordination:

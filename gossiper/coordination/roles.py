@@ -6,8 +6,8 @@ import json
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.member import Member
+from gossiper.core.model.application_states import ApplicationState
+from gossiper.core.model.member import Member
 from gossiper.errors import PublishError
 from gossiper.limits import ROLE_BYTES_MAX, ROLES_PER_MEMBER_MAX, TOKEN_MAX
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from gossiper.core.effects import Effect, Warn
-from gossiper.core.events import MembershipEvent
 from gossiper.core.interface import CoreInterface
+from gossiper.core.model.effects import Effect, Warn
+from gossiper.core.model.events import MembershipEvent
 from gossiper.errors import PublishError
 from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 

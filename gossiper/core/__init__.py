@@ -1,4 +1,4 @@
-"""The gossip protocol logic, which performs no I/O and does not depend on asyncio or protobuf.
+"""The membership protocol, which performs no I/O and does not depend on asyncio or protobuf.
 
-The caller supplies the current time and the random number generator.
+The caller supplies the current time and the random number generator. Start reading in ``engine``.
 """

@@ -6,17 +6,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from gossiper.core.application_states import (
+from gossiper.core.detection.base import FailureDetection
+from gossiper.core.dissemination.rumours import RumourQueue
+from gossiper.core.dissemination.user_events import UserEvents
+from gossiper.core.lifecycle.removal import build_assassination, build_removal
+from gossiper.core.model.application_states import (
     JOINED_STATUSES,
     ApplicationState,
     Status,
     format_health,
     format_left_status,
 )
-from gossiper.core.detection.base import FailureDetection
-from gossiper.core.dissemination.rumours import FANOUT, RumourQueue
-from gossiper.core.dissemination.user_events import UserEvents
-from gossiper.core.effects import (
+from gossiper.core.model.effects import (
     AssassinateRequested,
     Broadcast,
     Command,
@@ -28,14 +29,14 @@ from gossiper.core.effects import (
     Send,
     StatusChangeRequested,
 )
-from gossiper.core.identity.local import LocalEndpoint
-from gossiper.core.identity.removal import build_assassination, build_removal
-from gossiper.core.messages import (
+from gossiper.core.model.messages import (
     EndpointState,
     Farewell,
     Removal,
 )
-from gossiper.core.state import ClusterState
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.local import LocalEndpoint
+from gossiper.core.state.overlay import FANOUT
 from gossiper.errors import LifecycleError, NotRunningError
 
 #: The maximum number of live peers that are notified of a shutdown or leave directly. They notify the rest.

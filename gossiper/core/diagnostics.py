@@ -20,13 +20,13 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.effects import Effect, Warn
-from gossiper.core.events import EndpointJoined, EndpointView, MembershipEvent
-from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.member import Member
-from gossiper.core.messages import AddressedRequest, EchoRequest, GossipDigestSyn, Liveness, Request
-from gossiper.core.state import ClusterState
+from gossiper.core.detection.local_health import LocalHealth
+from gossiper.core.model.application_states import GONE_STATUSES
+from gossiper.core.model.effects import Effect, Warn
+from gossiper.core.model.events import EndpointJoined, EndpointView, MembershipEvent
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import AddressedRequest, EchoRequest, GossipDigestSyn, Liveness, Request
+from gossiper.core.state.cluster import ClusterState
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 #: An address is reported as unreachable after this many intervals or this many seconds, whichever is longer.

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from gossiper.core.effects import Effect, Send
 from gossiper.core.engine import MembershipEngine
-from gossiper.core.lifecycle import Phase
-from gossiper.core.member import Member
-from gossiper.core.messages import Rumour, ViewRequest
-from gossiper.core.versions import Now
+from gossiper.core.lifecycle.phases import Phase
+from gossiper.core.model.effects import Effect, Send
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import Rumour, ViewRequest
+from gossiper.core.model.versions import Now
 
 
 class LastReply(NamedTuple):

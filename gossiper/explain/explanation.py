@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from gossiper.core.messages import Liveness, Opinion
+from gossiper.core.model.messages import Liveness, Opinion
 
 #: The ``ProbeResult.reason`` for an endpoint that is reachable but has gossip disabled.
 GOSSIP_DISABLED_REASON: Final = "its gossip is disabled"

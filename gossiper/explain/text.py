@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from gossiper.core.messages import Liveness, Opinion
+from gossiper.core.model.messages import Liveness, Opinion
 from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED
 from gossiper.explain.explanation import Explanation, HistoryEntry, Reason, SuspicionLevel
 

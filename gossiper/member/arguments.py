@@ -12,9 +12,9 @@ from datetime import timedelta
 from numbers import Integral, Real
 from typing import Final, NoReturn
 
-from gossiper.core.application_states import KEY_SYNTAX, is_valid_key
-from gossiper.core.endpoints import canonical_endpoint
-from gossiper.core.events import Where
+from gossiper.core.model.application_states import KEY_SYNTAX, is_valid_key
+from gossiper.core.model.endpoints import canonical_endpoint
+from gossiper.core.model.events import Where
 from gossiper.errors import PublishError
 from gossiper.limits import KEY_BYTES_MAX
 

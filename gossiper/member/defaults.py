@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import LOOPBACK, Networks, expand_port_range
+from gossiper.core.model.endpoints import LOOPBACK, Networks, expand_port_range
 from gossiper.errors import ConfigError
 from gossiper.member.arguments import reject_type
 from peerkit.tls.settings import list_choices

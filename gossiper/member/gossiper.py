@@ -18,8 +18,8 @@ from gossiper import limits
 from gossiper.config import GossipConfig
 from gossiper.coordination.events import Event
 from gossiper.core.dissemination.rumours import BATCH_SECONDS
-from gossiper.core.effects import Broadcast, LeaveRequested, ShutdownRequested
-from gossiper.core.messages import Liveness, UserEvent
+from gossiper.core.model.effects import Broadcast, LeaveRequested, ShutdownRequested
+from gossiper.core.model.messages import Liveness, UserEvent
 from gossiper.errors import (
     CallError,
     DeliveryError,

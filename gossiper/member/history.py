@@ -8,9 +8,9 @@ from collections import deque
 from typing import Any, Final
 
 from gossiper.coordination.events import Event
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.events import StateChanged
-from gossiper.core.messages import UserEvent
+from gossiper.core.model.application_states import ApplicationState
+from gossiper.core.model.events import StateChanged
+from gossiper.core.model.messages import UserEvent
 from gossiper.member.reports import event_to_dict
 
 #: The number of membership and leadership events that are kept.

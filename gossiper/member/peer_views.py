@@ -9,8 +9,8 @@ import asyncio
 from contextlib import suppress
 
 from gossiper.core.detection.opinions import find_non_live_members
-from gossiper.core.endpoints import canonical_endpoint
-from gossiper.core.messages import EchoReply, EchoRequest, Liveness, Opinion, ViewReply, ViewRequest
+from gossiper.core.model.endpoints import canonical_endpoint
+from gossiper.core.model.messages import EchoReply, EchoRequest, Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.errors import TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from gossiper.coordination.events import Event, LeaderChanged
-from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.events import EndpointForgotten, EndpointReplaced, EndpointView, EventsMissed, LocalStopped
-from gossiper.core.messages import UserEvent
+from gossiper.core.model.application_states import GONE_STATUSES
+from gossiper.core.model.events import EndpointForgotten, EndpointReplaced, EndpointView, EventsMissed, LocalStopped
+from gossiper.core.model.messages import UserEvent
 from gossiper.errors import LifecycleError
 from gossiper.limits import EVENT_QUEUE_MAX
 from gossiper.member.arguments import check_seconds

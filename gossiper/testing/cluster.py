@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
 
 from gossiper.config import GossipConfig
-from gossiper.core.endpoints import expand_port_range
-from gossiper.core.events import EndpointView
+from gossiper.core.model.endpoints import expand_port_range
+from gossiper.core.model.events import EndpointView
 from gossiper.errors import DeliveryError, LifecycleError
 from gossiper.member.arguments import check_endpoint, check_seconds, check_text, reject_type
 from gossiper.member.base import GossiperBase

@@ -29,7 +29,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final, NoReturn, Self, TypeVar, TypeVarTuple
 
-from gossiper.core.versions import Now
+from gossiper.core.model.versions import Now
 from gossiper.errors import GossipError
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final, Protocol, cast
 
 from gossiper import limits
-from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
+from gossiper.core.model.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import NotRunningError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.wire import codec

@@ -23,8 +23,8 @@ import grpc
 import grpc.aio
 
 from gossiper import limits
-from gossiper.core.endpoints import expand_port_range, parse_endpoint
-from gossiper.core.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
+from gossiper.core.model.endpoints import expand_port_range, parse_endpoint
+from gossiper.core.model.messages import Heartbeat, Receipt, Reply, Request, WatchRequest
 from gossiper.errors import (
     CONNECTION_REFUSED,
     NOT_CONNECTED,

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from gossiper.core.endpoints import format_endpoint, parse_endpoint
-from gossiper.core.messages import Heartbeat, Reply, Request, WatchRequest
+from gossiper.core.model.endpoints import format_endpoint, parse_endpoint
+from gossiper.core.model.messages import Heartbeat, Reply, Request, WatchRequest
 from gossiper.errors import CONNECTION_REFUSED, LocalStateError, PeerProtocolError, TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.base import PRESERVED_REASONS, TRANSIENT_REASONS, CallHandler, Handler, MessageCoder

@@ -6,8 +6,8 @@ from functools import lru_cache
 from typing import Final, NoReturn
 
 from gossiper import limits
-from gossiper.core import application_states
-from gossiper.core.endpoints import ENDPOINT_LENGTH_MAX, canonical_endpoint
+from gossiper.core.model import application_states
+from gossiper.core.model.endpoints import ENDPOINT_LENGTH_MAX, canonical_endpoint
 from gossiper.errors import PeerProtocolError
 
 #: The maximum number of characters of a peer's string that an error message quotes.

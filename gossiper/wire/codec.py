@@ -26,7 +26,8 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
 
 from gossiper import limits
-from gossiper.core.messages import (
+from gossiper.core.exchange.peer_checks import check_protocol_version
+from gossiper.core.model.messages import (
     Buckets,
     Conviction,
     EchoReply,
@@ -56,8 +57,7 @@ from gossiper.core.messages import (
     WatchRequest,
     is_within_state_limits,
 )
-from gossiper.core.protocol import check_protocol_version
-from gossiper.core.versions import COUNTER_BITS
+from gossiper.core.model.versions import COUNTER_BITS
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, is_valid_key, quote, reject

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossiper import limits
-from gossiper.core.messages import UserEvent
+from gossiper.core.model.messages import UserEvent
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, check_size, reject
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from gossiper import limits
-from gossiper.core.messages import Liveness, Opinion, Sender, ViewReply
+from gossiper.core.model.messages import Liveness, Opinion, Sender, ViewReply
 from gossiper.v1 import gossip_pb2
 from gossiper.wire.checks import check_endpoint, check_number, quote, reject
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from gossiper.core.endpoints import canonical_endpoint
+from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.errors import GossipError
 from gossiper_tools.kvstore.config import CLIENTS_PORT, KvStoreConfig, load_config
 from gossiper_tools.kvstore.devcluster.children import ChildError

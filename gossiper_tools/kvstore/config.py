@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from antientropy.limits import REPLICATION_FACTOR_MAX, SCRUB_PERIOD_SECONDS
-from gossiper.core.endpoints import canonical_endpoint, is_port
+from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore.limits import (
     MAP_BYTES_DEFAULT,
     MAP_BYTES_MAX,

@@ -18,7 +18,7 @@ from typing import Self
 from antientropy import AntiEntropyError, ClusterError, LmdbRowStore, ShardedNode, StoreError
 from antientropy.errors import StoreInUseError
 from gossiper import AsyncGossiper, GossipError
-from gossiper.core.endpoints import canonical_endpoint, is_port
+from gossiper.core.model.endpoints import canonical_endpoint, is_port
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
 from gossiper_tools.kvstore.errors import StartError

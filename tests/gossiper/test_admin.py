@@ -21,7 +21,7 @@ from gossiper.admin import (
     GossipAdmin,
     get_resident_memory_bytes,
 )
-from gossiper.core.messages import Liveness, Opinion
+from gossiper.core.model.messages import Liveness, Opinion
 from gossiper.explain.explanation import Explanation, HistoryEntry, ObserverHealth, ProbeResult, SuspicionLevel
 from gossiper.testing import MemoryCluster
 from gossiper.testing.virtual_loop import run

@@ -13,7 +13,7 @@ from members import end_gossip
 
 from gossiper.core.detection.monitors import UNKNOWN_INTERVALS
 from gossiper.core.detection.opinions import build_opinion
-from gossiper.core.effects import (
+from gossiper.core.model.effects import (
     AssassinateRequested,
     LeaveRequested,
     RemoveRequested,
@@ -21,7 +21,7 @@ from gossiper.core.effects import (
     ShutdownRequested,
     TimerDue,
 )
-from gossiper.core.messages import (
+from gossiper.core.model.messages import (
     Conviction,
     EchoRequest,
     EndpointState,
@@ -32,7 +32,7 @@ from gossiper.core.messages import (
     Suspicion,
     WatchRequest,
 )
-from gossiper.core.quarantine import SavedPeer
+from gossiper.core.state.quarantine import SavedPeer
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
 from gossiper.explain.explanation import Explanation, ProbeResult, Reason
 from gossiper.explain.recorder import ENDPOINTS_MAX, RECORDS_MAX, History, HistoryRecord

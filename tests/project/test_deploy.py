@@ -20,7 +20,7 @@ from pages import ROOT, find_code_blocks, read_page
 
 import gossiper_tools.kvstore.serve
 from gossiper import GossipConfig, Gossiper
-from gossiper.core.endpoints import parse_endpoint
+from gossiper.core.model.endpoints import parse_endpoint
 from gossiper.seeds import parse_entries
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import KvStoreConfig, cli

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Callable
 from typing import Final
 
-from gossiper.core.messages import Liveness
+from gossiper.core.model.messages import Liveness
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 from gossiper.testing import VirtualClock
 from tests.simulation.faults import heal, inject_faults

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.messages import VersionedValue
-from gossiper.core.versions import Now, tick_of
+from gossiper.core.model.application_states import ApplicationState
+from gossiper.core.model.messages import VersionedValue
+from gossiper.core.model.versions import Now, tick_of
 from tests.simulation.process import Process, get_current_process
 from tests.simulation.violation import Violation
 

@@ -38,8 +38,8 @@ from gossiper import (
     StateChanged,
     UserEvent,
 )
-from gossiper.core.application_states import GONE_STATUSES
-from gossiper.core.effects import RoundDue
+from gossiper.core.model.application_states import GONE_STATUSES
+from gossiper.core.model.effects import RoundDue
 from gossiper.engine import NodeEvent
 from gossiper.testing import MemoryCluster, run
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind

@@ -11,7 +11,7 @@ from typing import Any
 
 from engine_cluster import WALL, Cluster
 
-from gossiper.core.effects import (
+from gossiper.core.model.effects import (
     CloseWatch,
     HeartbeatReceived,
     OpenWatch,
@@ -23,9 +23,8 @@ from gossiper.core.effects import (
     TimerDue,
     WakeAt,
 )
-from gossiper.core.liveness.peers import Trigger
-from gossiper.core.member import Member
-from gossiper.core.messages import (
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import (
     PROTOCOL_VERSION,
     EchoReply,
     EchoRequest,
@@ -40,7 +39,8 @@ from gossiper.core.messages import (
     Sender,
     VersionedValue,
 )
-from gossiper.core.versions import Now
+from gossiper.core.model.versions import Now
+from gossiper.core.state.liveness import Trigger
 from gossiper.engine import NodeEffect, NodeEvent
 from gossiper.errors import CONNECTION_REFUSED
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from gossiper.core.events import EndpointView
-from gossiper.core.liveness.peers import Trigger
-from gossiper.core.member import Member
-from gossiper.core.messages import (
+from gossiper.core.model.events import EndpointView
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import (
     PROTOCOL_VERSION,
     EndpointState,
     Sender,
     VersionedValue,
 )
-from gossiper.core.quarantine import SavedPeer
-from gossiper.core.state import ClusterState
-from gossiper.core.versions import Now
+from gossiper.core.model.versions import Now
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.liveness import Trigger
+from gossiper.core.state.quarantine import SavedPeer
 
 START = Now(monotonic=1000.0, wall=1_800_000_000.0)
 #: A node of this generation with an interval of 1 s reaches `HEARTBEAT` at `START`.

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport
 from antientropy.v1 import repair_pb2
-from gossiper.core.messages import GossipDigestAck2, Heartbeat, Sender, WatchRequest
+from gossiper.core.model.messages import GossipDigestAck2, Heartbeat, Sender, WatchRequest
 from gossiper.errors import TransportError
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from gossiper.core.application_states import Status
 from gossiper.core.interface import CoreInterface
-from gossiper.core.versions import to_wait_seconds
+from gossiper.core.model.application_states import Status
+from gossiper.core.model.versions import to_wait_seconds
 
 #: How long a silence lasts before it shows that this node is cut off, from one suspect or from all of its peers.
 SILENCE_INTERVALS: Final = 10

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from gossiper.coordination.jobs.periods import Schedule
 from gossiper.coordination.jobs.records import Outcome, RunRecord
-from gossiper.core.effects import Count, Warn
+from gossiper.core.model.effects import Count, Warn
 
 # -- events ------------------------------------------------------------------------------------------------------------
 

@@ -16,10 +16,10 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from gossiper.coordination.roles import format_rows, parse_rows
-from gossiper.core.application_states import GONE_EXPIRE_SECONDS, ApplicationState
-from gossiper.core.events import MembershipEvent, StateChanged
 from gossiper.core.interface import CoreInterface
-from gossiper.core.member import Member
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS, ApplicationState
+from gossiper.core.model.events import MembershipEvent, StateChanged
+from gossiper.core.model.member import Member
 from gossiper.limits import JOB_RECORDS_MAX, ROLES_PER_MEMBER_MAX
 
 #: How far a period may be ahead of the local clock, unless the period itself is longer.

@@ -41,12 +41,12 @@ from gossiper.coordination.jobs.effects import (
 )
 from gossiper.coordination.jobs.periods import CronSchedule, Schedule, to_datetime
 from gossiper.coordination.jobs.records import Outcome, RunRecord, RunRecords
-from gossiper.core.application_states import ApplicationState
-from gossiper.core.effects import Count, Warn
-from gossiper.core.events import MembershipEvent
 from gossiper.core.interface import CoreInterface
-from gossiper.core.member import NEVER
-from gossiper.core.timer import Timer
+from gossiper.core.model.application_states import ApplicationState
+from gossiper.core.model.effects import Count, Warn
+from gossiper.core.model.events import MembershipEvent
+from gossiper.core.model.member import NEVER
+from gossiper.core.model.timer import Timer
 from gossiper.limits import TOKEN_MAX
 
 #: The delays before the second and the third attempt of a period.

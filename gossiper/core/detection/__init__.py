@@ -1,1 +1,1 @@
-"""The two methods of failure detection, which turn observations into triggers for the machine in ``liveness``."""
+"""Failure detection: phi, and the two methods that turn observations into triggers for ``state.liveness``."""

@@ -1,7 +1,7 @@
 """The interface between the engine and a method of failure detection, of which a cluster uses one.
 
 ``detection.monitors`` and ``detection.heartbeats`` implement it. Both turn what they observe into triggers for
-``liveness.peers``. Each overrides only the methods for the events that it uses.
+``state.liveness``. Each overrides only the methods for the events that it uses.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import math
 from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple
 
-from gossiper.core.effects import Effect, EngineEvent
-from gossiper.core.failure_detector import PhiAccrualFailureDetector
-from gossiper.core.member import Member
-from gossiper.core.messages import Buckets, EchoReply, HeartbeatColumn
+from gossiper.core.detection.phi import PhiAccrualFailureDetector
+from gossiper.core.model.effects import Effect, EngineEvent
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import Buckets, EchoReply, HeartbeatColumn
 
 
 class Silence(NamedTuple):

@@ -20,13 +20,13 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.detection.base import FailureDetection, Silence
+from gossiper.core.detection.phi import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.detection.probes import Probes
-from gossiper.core.effects import Effect
-from gossiper.core.failure_detector import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.peers import Trigger
-from gossiper.core.member import Member
-from gossiper.core.messages import Buckets, EchoReply, HeartbeatColumn
-from gossiper.core.state import ClusterState
+from gossiper.core.model.effects import Effect
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import Buckets, EchoReply, HeartbeatColumn
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.liveness import Trigger
 
 #: The number of neighbors. With fewer, heartbeats spread more slowly.
 HEARTBEAT_PARTNERS: Final = 32

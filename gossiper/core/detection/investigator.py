@@ -17,15 +17,16 @@ from __future__ import annotations
 
 from typing import Final
 
+from gossiper.core.detection.evidence import VoterEvidence, choose_voters
 from gossiper.core.detection.probes import Probes
 from gossiper.core.detection.relays import Relays
 from gossiper.core.detection.timeouts import Timeouts
-from gossiper.core.effects import Disconnect, Effect, Send
-from gossiper.core.liveness.investigation import Investigation, VoterEvidence, choose_voters
-from gossiper.core.liveness.peers import Trigger
-from gossiper.core.member import LivenessState, Member
-from gossiper.core.messages import SilentMember, Suspicion
-from gossiper.core.state import ClusterState
+from gossiper.core.model.effects import Disconnect, Effect, Send
+from gossiper.core.model.member import LivenessState, Member
+from gossiper.core.model.messages import SilentMember, Suspicion
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.investigation import Investigation
+from gossiper.core.state.liveness import Trigger
 from gossiper.errors import CONNECTION_REFUSED
 from gossiper.limits import OBSERVERS_MAX, SUSPICIONS_PER_MESSAGE_MAX
 

@@ -34,8 +34,7 @@ from gossiper.core.detection.investigator import Investigator, count_required_vo
 from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX, Probes
 from gossiper.core.detection.timeouts import Timeouts
 from gossiper.core.detection.watches import Watch
-from gossiper.core.dissemination.rumours import FANOUT
-from gossiper.core.effects import (
+from gossiper.core.model.effects import (
     Effect,
     EngineEvent,
     HeartbeatReceived,
@@ -45,9 +44,8 @@ from gossiper.core.effects import (
     SendFailed,
     WatchEnded,
 )
-from gossiper.core.liveness.peers import Trigger
-from gossiper.core.member import LivenessState, Member
-from gossiper.core.messages import (
+from gossiper.core.model.member import LivenessState, Member
+from gossiper.core.model.messages import (
     AddressedRequest,
     Conviction,
     EchoReply,
@@ -59,7 +57,9 @@ from gossiper.core.messages import (
     Rumour,
     Suspicion,
 )
-from gossiper.core.state import ClusterState
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.liveness import Trigger
+from gossiper.core.state.overlay import FANOUT
 from gossiper.limits import OBSERVERS_MAX
 
 #: The number of intervals without a heartbeat after which a member that nobody has reached is marked down.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from gossiper.core.detection.base import FailureDetection
-from gossiper.core.member import NEVER, Member
-from gossiper.core.messages import Liveness, Opinion, ViewReply, ViewRequest
-from gossiper.core.state import ClusterState
+from gossiper.core.model.member import NEVER, Member
+from gossiper.core.model.messages import Liveness, Opinion, ViewReply, ViewRequest
+from gossiper.core.state.cluster import ClusterState
 
 #: The number of suspicion timeouts for which a member is listed as unresponsive after this node's last failed probe.
 UNRESPONSIVE_TIMEOUTS: Final = 2

@@ -13,10 +13,10 @@ from collections import Counter
 from random import Random
 from typing import Final
 
-from gossiper.core.effects import Effect, Send
-from gossiper.core.member import LivenessState, Member
-from gossiper.core.messages import EchoRequest
-from gossiper.core.state import ClusterState
+from gossiper.core.model.effects import Effect, Send
+from gossiper.core.model.member import LivenessState, Member
+from gossiper.core.model.messages import EchoRequest
+from gossiper.core.state.cluster import ClusterState
 
 #: The maximum number of probes in flight. Further ones wait.
 PROBES_IN_FLIGHT_MAX: Final = 32

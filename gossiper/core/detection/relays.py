@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from gossiper.core.effects import Effect, Send
-from gossiper.core.member import NEVER, Member
-from gossiper.core.messages import IndirectEchoRequest, SilentMember
-from gossiper.core.state import ClusterState
+from gossiper.core.model.effects import Effect, Send
+from gossiper.core.model.member import NEVER, Member
+from gossiper.core.model.messages import IndirectEchoRequest, SilentMember
+from gossiper.core.state.cluster import ClusterState
 from gossiper.limits import SUSPICIONS_PER_MESSAGE_MAX
 
 #: The maximum number of requests for indirect probes in flight. Further ones wait.

@@ -6,12 +6,13 @@ import heapq
 import math
 from typing import Final
 
+from gossiper.core.detection.evidence import SlownessEvidence, compute_timeout_factor
+from gossiper.core.detection.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
+from gossiper.core.detection.phi import ArrivalWindow, NormalModel, PhiAccrualFailureDetector
 from gossiper.core.detection.watches import Watch
-from gossiper.core.failure_detector import ArrivalWindow, NormalModel, PhiAccrualFailureDetector
-from gossiper.core.liveness.investigation import Investigation, SlownessEvidence, compute_timeout_factor
-from gossiper.core.liveness.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
-from gossiper.core.member import Member
-from gossiper.core.state import ClusterState
+from gossiper.core.model.member import Member
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.investigation import Investigation
 
 #: A heartbeat is late after this many intervals or this fraction of the suspicion timeout, whichever is longer.
 LATE_HEARTBEAT_INTERVALS: Final = 1.25

@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from gossiper.core.effects import CloseWatch, Effect, OpenWatch
-from gossiper.core.failure_detector import PhiAccrualFailureDetector
-from gossiper.core.member import NEVER, Member
-from gossiper.core.messages import Sender, WatchRequest
+from gossiper.core.detection.phi import PhiAccrualFailureDetector
+from gossiper.core.model.effects import CloseWatch, Effect, OpenWatch
+from gossiper.core.model.member import NEVER, Member
+from gossiper.core.model.messages import Sender, WatchRequest
 
 #: The number of heartbeats after which a stream is renewed. A renewal costs as much as three heartbeats.
 WATCH_HEARTBEATS: Final = 15

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from gossiper.core.messages import UserEvent
+from gossiper.core.model.messages import UserEvent
 
 #: The size of the replay window, in Lamport times. It exceeds the number of events that are in flight concurrently.
 REPLAY_WINDOW: Final = 1024

@@ -21,9 +21,10 @@ from itertools import chain, islice
 from random import Random
 from typing import Final
 
-from gossiper.core.application_states import COORDINATION_KEYS, ApplicationState
-from gossiper.core.effects import ABSENT_REASONS, Count, Effect, Send, Warn
-from gossiper.core.events import (
+from gossiper.core.detection.local_health import LocalHealth
+from gossiper.core.model.application_states import COORDINATION_KEYS, ApplicationState
+from gossiper.core.model.effects import ABSENT_REASONS, Count, Effect, Send, Warn
+from gossiper.core.model.events import (
     EndpointDead,
     EndpointJoined,
     EndpointLeft,
@@ -33,9 +34,8 @@ from gossiper.core.events import (
     MembershipEvent,
     StateChanged,
 )
-from gossiper.core.liveness.local_health import LocalHealth
-from gossiper.core.member import Member
-from gossiper.core.messages import (
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import (
     Conviction,
     EndpointState,
     Farewell,
@@ -46,12 +46,11 @@ from gossiper.core.messages import (
     measure_state,
     take_states,
 )
-from gossiper.core.state import ClusterState
-from gossiper.core.versions import TIMER_TOLERANCE_SECONDS
+from gossiper.core.model.versions import TIMER_TOLERANCE_SECONDS
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.overlay import FANOUT
 from gossiper.limits import HOPS_MAX, USER_EVENTS_PER_MESSAGE_MAX
 
-#: The number of neighbors to which each node pushes an update.
-FANOUT: Final = 4
 #: The time after a push during which further updates are batched, and what each point of the local health score adds.
 BATCH_SECONDS: Final = 0.02
 BATCH_SECONDS_PER_POINT: Final = 0.05

@@ -17,9 +17,9 @@ from dataclasses import replace
 
 from gossiper.core.dissemination.replay import ReplayWindows
 from gossiper.core.dissemination.rumours import RumourQueue
-from gossiper.core.effects import Effect, Notify
-from gossiper.core.messages import Rumour, UserEvent
-from gossiper.core.state import ClusterState
+from gossiper.core.model.effects import Effect, Notify
+from gossiper.core.model.messages import Rumour, UserEvent
+from gossiper.core.state.cluster import ClusterState
 from gossiper.errors import PublishError
 from gossiper.limits import (
     LAMPORT_TIMES_PER_SECOND_MAX,

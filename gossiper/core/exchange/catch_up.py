@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
-from gossiper.core.events import EndpointAlive, EndpointJoined, MembershipEvent
-from gossiper.core.liveness.local_health import OVERLOAD_SCORE
-from gossiper.core.messages import GossipDigestAck
-from gossiper.core.state import ClusterState
+from gossiper.core.detection.local_health import OVERLOAD_SCORE
+from gossiper.core.model.events import EndpointAlive, EndpointJoined, MembershipEvent
+from gossiper.core.model.messages import GossipDigestAck
+from gossiper.core.state.cluster import ClusterState
 
 #: The delay of the next poll, in intervals. It grows with the cluster, so that the load of a seed is bounded.
 POLL_INTERVALS_MIN: Final = 0.2

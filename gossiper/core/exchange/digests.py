@@ -1,6 +1,6 @@
 """One node's side of the SYN, ACK and ACK2 exchange.
 
-Two nodes first compare checksums (see ``table``), and then run Cassandra's exchange on the buckets that differ:
+Two nodes first compare checksums (see ``state.table``), and then run Cassandra's exchange on the buckets that differ:
 
     A -- SYN   the checksum of A's table -------------------------> B
     A <- ACK   nothing if it is equal, or B's bucket checksums ----- B
@@ -35,9 +35,9 @@ from random import Random
 from typing import Final
 
 from gossiper.core.detection.base import FailureDetection
-from gossiper.core.effects import Count, Effect, Send, SendReply, Warn
-from gossiper.core.member import Member
-from gossiper.core.messages import (
+from gossiper.core.model.effects import Count, Effect, Send, SendReply, Warn
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import (
     NO_BUCKETS,
     STARTUP_GENERATION,
     Buckets,
@@ -48,8 +48,8 @@ from gossiper.core.messages import (
     GossipDigestSyn,
     take_states,
 )
-from gossiper.core.quarantine import build_rejection_state, build_saved_state
-from gossiper.core.state import ClusterState
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.quarantine import build_rejection_state, build_saved_state
 from gossiper.limits import BUCKETS_MAX
 
 #: The size of a digest in bucket checksums. Finding one difference is cheapest with sqrt(this * members) buckets.

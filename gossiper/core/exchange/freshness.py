@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from gossiper.core.dissemination.rumours import FANOUT
-from gossiper.core.member import NEVER
-from gossiper.core.state import ClusterState
-from gossiper.core.versions import to_wait_seconds
+from gossiper.core.model.member import NEVER
+from gossiper.core.model.versions import to_wait_seconds
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.overlay import FANOUT
 
 #: How long a digest exchange shows that the view is current.
 CURRENT_INTERVALS: Final = 2

@@ -21,12 +21,12 @@ from typing import Any
 import pytest
 
 from gossiper.core.detection.heartbeats import GossipedHeartbeats
+from gossiper.core.detection.phi import PHI_FACTOR, ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
 from gossiper.core.detection.probes import Probes
-from gossiper.core.effects import Count, Send, SendReply
 from gossiper.core.exchange.digests import DigestExchange
-from gossiper.core.failure_detector import PHI_FACTOR, ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
-from gossiper.core.member import Member
-from gossiper.core.messages import (
+from gossiper.core.model.effects import Count, Send, SendReply
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     PROTOCOL_VERSION,
     EndpointState,
@@ -35,8 +35,8 @@ from gossiper.core.messages import (
     Sender,
     VersionedValue,
 )
-from gossiper.core.state import ClusterState
-from gossiper.core.versions import Now, tick_of, version_of
+from gossiper.core.model.versions import Now, tick_of, version_of
+from gossiper.core.state.cluster import ClusterState
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX
 
 DATA = Path(__file__).resolve().parents[2] / "data" / "cassandra"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from engine_cluster import WALL, Cluster
 
-from gossiper.core.effects import (
+from gossiper.core.model.effects import (
     Count,
     Publish,
     Published,
@@ -24,7 +24,7 @@ from gossiper.core.effects import (
     ShutdownRequested,
     Warn,
 )
-from gossiper.core.messages import (
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     EchoReply,
     EchoRequest,
@@ -35,7 +35,7 @@ from gossiper.core.messages import (
     Receipt,
     Rumour,
 )
-from gossiper.core.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
+from gossiper.core.model.versions import COUNTERS_PER_TICK, next_generation, next_tick, tick_of, version_of
 from gossiper.errors import PeerProtocolError, PublishError
 from gossiper.limits import METADATA_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 

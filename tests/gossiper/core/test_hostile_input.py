@@ -10,9 +10,9 @@ import pytest
 from engine_cluster import Cluster, make_converged_cluster
 
 from gossiper.coordination.jobs.effects import JobAdded
-from gossiper.core.application_states import format_left_status, format_removed_status
-from gossiper.core.effects import Publish, ReplyReceived, RequestReceived, SendReply, Stop
-from gossiper.core.messages import (
+from gossiper.core.model.application_states import format_left_status, format_removed_status
+from gossiper.core.model.effects import Publish, ReplyReceived, RequestReceived, SendReply, Stop
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     EndpointState,
     GossipDigestAck,
@@ -23,7 +23,7 @@ from gossiper.core.messages import (
     Suspicion,
     VersionedValue,
 )
-from gossiper.core.versions import GENERATION_STEP
+from gossiper.core.model.versions import GENERATION_STEP
 from gossiper.limits import GENERATION_AHEAD_SECONDS_MAX, UNCONFIRMED_ENDPOINTS_MAX
 from gossiper.member.persistence import collect_peer_states
 from gossiper.member.reports import build_failure_detector_report

@@ -14,8 +14,8 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, ConfigError, EndpointView, GossipConfig, Gossiper, UserEvent
-from gossiper.core.endpoints import expand_port_range, format_port_ranges, parse_endpoint
-from gossiper.core.messages import STARTUP_GENERATION, Reply, Request
+from gossiper.core.model.endpoints import expand_port_range, format_port_ranges, parse_endpoint
+from gossiper.core.model.messages import STARTUP_GENERATION, Reply, Request
 from gossiper.limits import SENDS_IN_FLIGHT_MAX
 from gossiper.member.defaults import choose_port_range
 from gossiper.testing import MemoryCluster, run

@@ -27,7 +27,7 @@ from gossiper import (
     PublishError,
     StateChanged,
 )
-from gossiper.core.effects import SeedsChanged
+from gossiper.core.model.effects import SeedsChanged
 from gossiper.member.persistence import MemberFiles
 from gossiper.member.subscriptions import Subscription
 from gossiper.testing import MemoryCluster

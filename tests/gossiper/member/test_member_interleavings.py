@@ -12,7 +12,7 @@ from interleaving import interleave
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, Event, GossipConfig, Gossiper, LeaderChanged
-from gossiper.core.messages import Heartbeat, WatchRequest
+from gossiper.core.model.messages import Heartbeat, WatchRequest
 from gossiper.errors import TransportError
 from gossiper.member.jobs import ThreadJobs
 from gossiper.member.persistence import MemberFiles

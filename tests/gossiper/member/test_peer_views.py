@@ -11,8 +11,8 @@ from certificates import Authority
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.core.messages import Liveness
-from gossiper.member import calls, peer_views
+from gossiper.core.model.messages import Liveness
+from gossiper.member import peer_views
 from gossiper.testing import Crossing
 
 

@@ -20,9 +20,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from interleaving import interleave
 
-from gossiper.core.effects import LeaveRequested
-from gossiper.core.messages import EndpointState, Sender
-from gossiper.core.quarantine import SavedPeer, round_seen_time
+from gossiper.core.model.effects import LeaveRequested
+from gossiper.core.model.messages import EndpointState, Sender
+from gossiper.core.state.quarantine import SavedPeer, round_seen_time
 from gossiper.errors import LocalStateError
 from gossiper.limits import INTEGER_MAX
 from gossiper.member.persistence import (

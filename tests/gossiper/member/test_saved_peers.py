@@ -9,10 +9,10 @@ from engine_cluster import WALL, Cluster
 from members import Members, cluster_of
 from starting_node import StartingNode, fetch_ack
 
-from gossiper.core.application_states import GONE_EXPIRE_SECONDS
-from gossiper.core.effects import AssassinateRequested, RemoveRequested, RequestReceived, RoundDue, SendReply
-from gossiper.core.liveness.peers import RUNNING_INTERVALS
-from gossiper.core.messages import (
+from gossiper.core.lifecycle.identity import Inheritance
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
+from gossiper.core.model.effects import AssassinateRequested, RemoveRequested, RequestReceived, RoundDue, SendReply
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     PROTOCOL_VERSION,
     GossipDigest,
@@ -22,8 +22,8 @@ from gossiper.core.messages import (
     Receipt,
     Sender,
 )
-from gossiper.core.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
-from gossiper.core.startup.identity import Inheritance
+from gossiper.core.state.liveness import RUNNING_INTERVALS
+from gossiper.core.state.quarantine import SavedPeer, SavedPeers, build_saved_state, round_seen_time
 from gossiper.errors import JoinError, LifecycleError
 
 A, B, C, D = (f"10.0.0.{n}:7000" for n in range(4))

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from members import Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, DeliveryError, GossipConfig, Gossiper, UserEvent
-from gossiper.core.application_states import format_health
+from gossiper.core.model.application_states import format_health
 from gossiper.limits import HEALTH_REASON_BYTES_MAX
 
 END_BY_NAME: dict[str, Callable[[AsyncGossiper], Awaitable[object]]] = {

@@ -11,7 +11,7 @@ import pytest
 from members import DROP_FAULT, Members, cluster_of, delay_by, fault_on_link
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError
-from gossiper.core.application_states import GONE_EXPIRE_SECONDS
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
 
 NEW_ENDPOINT = "10.0.0.9:7000"
 # -- admission --------------------------------------------------------------------------------------------------------

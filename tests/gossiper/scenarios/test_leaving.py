@@ -10,7 +10,7 @@ import pytest
 from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, JoinError, LifecycleError, NotRunningError
-from gossiper.core.application_states import GONE_EXPIRE_SECONDS
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS
 from gossiper.member.persistence import PEERS_FILE_NAME
 
 NEW_ENDPOINT = "10.0.0.9:7000"

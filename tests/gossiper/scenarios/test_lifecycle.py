@@ -11,7 +11,7 @@ from members import Members, cluster_of
 
 from gossiper import AsyncGossiper, GossipConfig, LocalStateError, NotRunningError
 from gossiper.core.detection.probes import PROBES_IN_FLIGHT_MAX
-from gossiper.core.messages import (
+from gossiper.core.model.messages import (
     PROTOCOL_VERSION,
     EchoRequest,
     EndpointState,
@@ -22,7 +22,7 @@ from gossiper.core.messages import (
     Sender,
     VersionedValue,
 )
-from gossiper.core.versions import version_of
+from gossiper.core.model.versions import version_of
 from gossiper.errors import PeerProtocolError, TransportError
 from gossiper.limits import SENDS_IN_FLIGHT_MAX, SENDS_IN_FLIGHT_PER_PEER_MAX
 from gossiper.member.persistence import MemberFiles

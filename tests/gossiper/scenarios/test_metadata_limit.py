@@ -9,7 +9,7 @@ import pytest
 from members import Members, cluster_of, end_gossip
 
 from gossiper import AsyncGossiper, PublishError
-from gossiper.core.application_states import MANAGED_KEYS
+from gossiper.core.model.application_states import MANAGED_KEYS
 from gossiper.limits import METADATA_BYTES_MAX, STATES_BYTES_MAX, STATES_PER_ENDPOINT_MAX
 from peerkit.rpc.fake_network import Crossing
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from gossiper.core.retention import JOINING_SILENCE_INTERVALS
+from gossiper.core.state.retention import JOINING_SILENCE_INTERVALS
 from gossiper.testing import MemoryCluster, run
 
 

@@ -7,7 +7,7 @@ import asyncio
 from members import Members, cluster_of, end_gossip
 
 from gossiper import EndpointView
-from gossiper.core.effects import Publish
+from gossiper.core.model.effects import Publish
 
 WORKERS = (("role", "worker"),)
 

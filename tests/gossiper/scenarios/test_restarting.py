@@ -10,7 +10,7 @@ import pytest
 from members import DROP_FAULT, Members, cluster_of, delay_by, duplicate_after, fault_on_link
 
 from gossiper import GossipError
-from gossiper.core.messages import GossipDigestAck2
+from gossiper.core.model.messages import GossipDigestAck2
 from gossiper.testing import MemoryCluster, run
 
 DAY_SECONDS = 86_400.0

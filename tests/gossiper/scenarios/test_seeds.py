@@ -14,7 +14,7 @@ import pytest
 from members import Members, cluster_of, delay_by
 
 from gossiper import AsyncGossiper, GossipConfig, JoinError
-from gossiper.core.messages import Reply, Request
+from gossiper.core.model.messages import Reply, Request
 from gossiper.testing import VirtualClock
 from gossiper.transport.memory import SERVICE, MemoryTransport
 from peerkit.rpc.fake_network import MemoryNetwork

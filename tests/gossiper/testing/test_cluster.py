@@ -13,7 +13,7 @@ import pytest
 from pages import ROOT, assert_output_matches, find_files, find_sessions
 
 from gossiper import AsyncGossiper, ConfigError, EndpointRestarted, LifecycleError, LocalStateError, NotRunningError
-from gossiper.core.versions import GENERATION_STEP, Now
+from gossiper.core.model.versions import GENERATION_STEP, Now
 from gossiper.testing import MemoryCluster, RunVirtual, VirtualClock, run
 from gossiper.testing.virtual_loop import VirtualTimeError
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-from gossiper.core.versions import Now
+from gossiper.core.model.versions import Now
 from gossiper.testing.virtual_loop import (
     START_MONOTONIC_SECONDS,
     START_WALL_SECONDS,

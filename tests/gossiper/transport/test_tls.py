@@ -13,7 +13,7 @@ import pytest
 from certificates import Authority, open_raw_channel
 
 from gossiper import AsyncGossiper, ConfigError, GossipConfig, JoinError, LocalStateError
-from gossiper.core.messages import Heartbeat, Reply, Request, Sender, WatchRequest
+from gossiper.core.model.messages import Heartbeat, Reply, Request, Sender, WatchRequest
 from gossiper.metrics import GossipMetrics
 from gossiper.transport.grpc import GrpcTransport
 from gossiper.v1 import gossip_pb2

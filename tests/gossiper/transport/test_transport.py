@@ -19,7 +19,7 @@ import pytest
 from certificates import open_raw_channel
 
 from gossiper import limits
-from gossiper.core.messages import (
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     EchoReply,
     EchoRequest,

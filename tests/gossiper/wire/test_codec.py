@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossiper import limits
-from gossiper.core.endpoints import ENDPOINT_LENGTH_MAX
-from gossiper.core.messages import (
+from gossiper.core.model.endpoints import ENDPOINT_LENGTH_MAX
+from gossiper.core.model.messages import (
     ALL_BUCKETS,
     NO_BUCKETS,
     Buckets,
@@ -48,7 +48,7 @@ from gossiper.core.messages import (
     measure_state,
     take_states,
 )
-from gossiper.core.versions import COUNTERS_PER_TICK
+from gossiper.core.model.versions import COUNTERS_PER_TICK
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec

@@ -11,7 +11,7 @@ from typing import Any, Final, get_args
 
 import pytest
 
-from gossiper.core import messages as m
+from gossiper.core.model import messages as m
 from gossiper.errors import PeerProtocolError
 from gossiper.v1 import gossip_pb2
 from gossiper.wire import codec

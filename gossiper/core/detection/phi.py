@@ -1,0 +1,168 @@
+"""The phi accrual failure detector, which rates an endpoint's silence against its past arrival intervals.
+
+Phi is -log10 of the probability that the next heartbeat arrives later than now. If the model is accurate, a healthy
+endpoint reaches phi 8 once in 10^8 intervals. There are two models:
+
+* ``ExponentialModel`` uses only the mean interval. It is Cassandra's model, and suits heartbeats that peers relay at
+  random times.
+* ``NormalModel`` also uses the variance of the intervals. It suits pushed heartbeats, which are due once per interval.
+
+This module only measures. The modules in ``state.liveness`` decide which endpoints are down.
+
+Sources: Hayashibara et al., "The phi accrual failure detector" (2004), Cassandra's ``FailureDetector``
+(CASSANDRA-2597), and Akka's ``PhiAccrualFailureDetector`` for the acceptable pause.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, Protocol
+
+#: The number of intervals that a window keeps, as in Cassandra.
+WINDOW_SIZE: Final = 1000
+_LN_10: Final = math.log(10.0)
+#: The factor 1 / ln(10), about 0.434, which converts a natural logarithm to base 10.
+PHI_FACTOR: Final = 1.0 / _LN_10
+#: The number of standard deviations above which the complementary error function underflows.
+_DEVIATIONS_EXACT_MAX: Final = 37.0
+#: The number of halvings that narrow any range of deviations down to the precision of a float.
+_BISECTION_STEPS: Final = 100
+#: The largest sample. Samples are integers, so that the running sums stay exact however long a member runs.
+_SAMPLE_MAX: Final = 1 << 20
+
+
+class ArrivalWindow:
+    """A sliding window of the last ``size`` intervals between the arrivals of one endpoint's heartbeats.
+
+    It starts with an assumed first interval, so that phi is defined from the start. Intervals above the maximum are
+    outages, and are not recorded.
+    """
+
+    __slots__ = ("_arrived_at", "_interval_seconds_max", "_samples", "_size", "_square_sum", "_sum", "_unit_seconds")
+
+    def __init__(self, *, first_interval_seconds: float, interval_seconds_max: float, size: int = WINDOW_SIZE) -> None:
+        self._size = size
+        self._interval_seconds_max = interval_seconds_max
+        self._unit_seconds = max(first_interval_seconds, interval_seconds_max) / _SAMPLE_MAX
+        self._samples = array("i")
+        self._sum = self._square_sum = 0
+        self._arrived_at = -math.inf
+        self._record(first_interval_seconds)
+
+    def __len__(self) -> int:
+        """Return the number of intervals in the window."""
+        return len(self._samples)
+
+    def report(self, now: float) -> None:
+        """Record an arrival at the monotonic time ``now``."""
+        interval_seconds, self._arrived_at = now - self._arrived_at, now
+        if interval_seconds <= self._interval_seconds_max:
+            self._record(interval_seconds)
+
+    def _record(self, interval_seconds: float) -> None:
+        sample = round(interval_seconds / self._unit_seconds)
+        oldest_sample = self._samples.pop(0) if len(self._samples) == self._size else 0
+        self._samples.append(sample)
+        self._sum += sample - oldest_sample
+        self._square_sum += sample * sample - oldest_sample * oldest_sample
+
+    @property
+    def mean_seconds(self) -> float:
+        """The mean interval. It is positive even if all heartbeats arrived together."""
+        return max(1.0, self._sum / len(self._samples)) * self._unit_seconds
+
+    @property
+    def deviation_seconds(self) -> float:
+        """The standard deviation of the intervals."""
+        count = len(self._samples)
+        return math.sqrt(count * self._square_sum - self._sum**2) / count * self._unit_seconds
+
+
+class ArrivalModel(Protocol):
+    """A probability model that converts between silence and phi."""
+
+    def phi(self, silence_seconds: float, window: ArrivalWindow) -> float:
+        """Return the phi after ``silence_seconds`` of silence."""
+
+    def silence_at(self, phi: float, window: ArrivalWindow) -> float:
+        """Return the seconds of silence after which ``phi`` is reached."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExponentialModel:
+    """A model of exponentially distributed intervals, in which phi 8 is reached after 18.4 mean intervals."""
+
+    def phi(self, silence_seconds: float, window: ArrivalWindow) -> float:
+        """Return the phi after ``silence_seconds`` of silence, using P(later than t) = exp(-t / mean)."""
+        return silence_seconds / window.mean_seconds * PHI_FACTOR
+
+    def silence_at(self, phi: float, window: ArrivalWindow) -> float:
+        """Return the seconds of silence after which ``phi`` is reached."""
+        return window.mean_seconds * phi * _LN_10
+
+
+@dataclass(frozen=True, slots=True)
+class NormalModel:
+    """A model of normally distributed intervals.
+
+    Phi reaches 8 when the silence exceeds the mean interval plus the acceptable pause by 5.6 standard deviations.
+    """
+
+    acceptable_pause_seconds: float = 3.0
+    """The time for which a process may pause, for example for garbage collection, without being suspected."""
+    deviation_seconds_min: float = 0.05
+    """The minimum standard deviation, so that very regular arrivals do not make a tiny delay suspicious."""
+
+    def phi(self, silence_seconds: float, window: ArrivalWindow) -> float:
+        """Return the phi after ``silence_seconds`` of silence."""
+        late_seconds = silence_seconds - window.mean_seconds - self.acceptable_pause_seconds
+        return _deviations_to_phi(late_seconds / self._get_deviation_seconds(window))
+
+    def silence_at(self, phi: float, window: ArrivalWindow) -> float:
+        """Return the seconds of silence after which ``phi`` is reached."""
+        late_seconds = _phi_to_deviations(phi) * self._get_deviation_seconds(window)
+        return max(0.0, window.mean_seconds + self.acceptable_pause_seconds + late_seconds)
+
+    def _get_deviation_seconds(self, window: ArrivalWindow) -> float:
+        return max(window.deviation_seconds, self.deviation_seconds_min)
+
+
+def _deviations_to_phi(deviations: float) -> float:
+    """Return -log10 of the probability that a standard normal variable exceeds ``deviations``."""
+    if deviations <= _DEVIATIONS_EXACT_MAX:
+        return 0.0 - math.log10(math.erfc(deviations / math.sqrt(2.0)) / 2.0)  # Subtracting from 0.0 avoids -0.0.
+    return (deviations**2 / 2.0 + math.log(deviations * math.sqrt(2.0 * math.pi))) * PHI_FACTOR
+
+
+@lru_cache(maxsize=16)
+def _phi_to_deviations(phi: float) -> float:
+    """Return the number of standard deviations for a positive ``phi``. This inverts :func:`_deviations_to_phi`."""
+    low, high = -_DEVIATIONS_EXACT_MAX, math.sqrt(2.0 * phi * _LN_10)
+    for _ in range(_BISECTION_STEPS):
+        middle = (low + high) / 2
+        if _deviations_to_phi(middle) < phi:
+            low = middle
+        else:
+            high = middle
+    return high
+
+
+@dataclass(frozen=True, slots=True)
+class PhiAccrualFailureDetector:
+    """The failure detector for one endpoint, which combines a phi threshold, a model and the arrival history."""
+
+    threshold: float
+    model: ArrivalModel
+    window: ArrivalWindow
+
+    def phi(self, silence_seconds: float) -> float:
+        """Return the phi after ``silence_seconds`` of silence."""
+        return self.model.phi(silence_seconds, self.window)
+
+    @property
+    def timeout_seconds(self) -> float:
+        """The silence at which phi reaches the threshold."""
+        return self.model.silence_at(self.threshold, self.window)

@@ -1,0 +1,169 @@
+"""Decides when this node starts a digest exchange, and with which peers.
+
+* While views differ, it exchanges digests with one neighbor in every round.
+* While nothing differs, or while this process is overloaded, it does so in every fifth round. Gossiped heartbeats
+  need every round.
+* While it is catching up (see ``catch_up``), it does so in every fifth round too.
+* Seeds and members that are down are contacted occasionally, so that partitions heal and separate clusters merge.
+* A seed host on which no member is alive is searched in every round, because its processes may have other ports by now.
+  After a pause, a seed searches its own host once too.
+
+Source: Cassandra's ``Gossiper.GossipTask``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from random import Random
+from typing import Final
+
+from gossiper.core.detection.local_health import LocalHealth
+from gossiper.core.exchange.catch_up import CatchUp
+from gossiper.core.model.endpoints import parse_endpoint
+from gossiper.core.model.messages import Liveness
+from gossiper.core.state.cluster import ClusterState
+
+#: The number of rounds between two exchanges while nothing differs.
+IDLE_ROUNDS: Final = 5
+#: The number of rounds after a difference in which digests are exchanged in every round.
+ACTIVE_ROUNDS: Final = 5
+#: The number of members that contact each unreachable member in a round, on average. Cassandra uses 1, with which two
+#: nodes that lost contact can take long to reconnect (CASSANDRA-14001).
+CONTACTS_PER_UNREACHABLE: Final = 2
+#: The probability that a round considers a seed that is not a known endpoint, such as the name of a load balancer.
+#: Members that contacted a round-robin balancer in lockstep would always reach the same nodes, so clusters that started
+#: separately would never merge.
+SEED_ALIAS_PROBABILITY: Final = 0.5
+#: The number of seed hosts that one member searches in a round. Clusters usually list two or three.
+SEARCHED_HOSTS_MAX: Final = 3
+#: The number of ports of such a host that a round tries besides the first. A range of 20 then takes ten rounds.
+SEARCHED_PORTS_PER_ROUND: Final = 2
+
+
+class ExchangeSchedule:
+    """Chooses the peers for the digest exchanges of each round.
+
+    Attributes:
+        seeds: The distinct endpoints of the seeds.
+        silent_seeds: The local ports that did not reply during startup, and have neither replied nor refused since.
+    """
+
+    def __init__(
+        self,
+        state: ClusterState,
+        health: LocalHealth,
+        catch_up: CatchUp,
+        rng: Random,
+        *,
+        needs_every_round: bool,
+    ) -> None:
+        self.seeds: tuple[str, ...] = ()
+        self.silent_seeds: dict[str, None] = {}
+        self._seeds_by_host: dict[str, list[str]] = {}
+        self._unsearched_seeds: list[str] = []
+        """The seeds on this node's host that it has not tried since its last pause."""
+        self._catch_up = catch_up
+        self._state, self._overlay, self._health, self._rng = state, state.overlay, health, rng
+        self._idle_rounds = 1 if needs_every_round else IDLE_ROUNDS
+        self._active_rounds = ACTIVE_ROUNDS
+        self._round = rng.randrange(IDLE_ROUNDS)
+
+    def set_seeds(self, seeds: Iterable[str]) -> None:
+        """Replace the seeds."""
+        self.seeds = tuple(dict.fromkeys(seeds))
+        self._seeds_by_host = {}
+        for seed in self.seeds:
+            self._seeds_by_host.setdefault(parse_endpoint(seed)[0], []).append(seed)
+
+    def record_difference(self) -> None:
+        """Record that a peer's view differs from the local one, or probably does."""
+        self._active_rounds = ACTIVE_ROUNDS
+
+    def record_pause(self) -> None:
+        """Record a pause, during which workers on this host may have started a cluster without this node."""
+        if self._state.endpoint not in self.seeds:
+            return
+        host, _ = parse_endpoint(self._state.endpoint)
+        for seed in self._seeds_by_host[host]:
+            if seed != self._state.endpoint and seed not in self._unsearched_seeds:
+                self._unsearched_seeds.append(seed)
+
+    def start_round(self) -> list[str]:
+        """Return the distinct peers with which this round exchanges digests."""
+        if self._catch_up.awaits_first_poll:
+            return self._catch_up.poll()
+        self._round += 1
+        is_due = self._round % self._idle_rounds == 0
+        if self._health.is_overloaded or self._catch_up.peer is not None:
+            return self._choose_peers() if is_due else []
+        is_due |= self._active_rounds > 0 or not self._overlay.neighbors
+        self._active_rounds = max(0, self._active_rounds - 1)
+        peers = self._choose_peers() if is_due else self._choose_unreachable(self._list_unreachable())
+        return list(dict.fromkeys(peers + self._search_own_host() + self._search_lost_hosts()))
+
+    def _choose_peers(self) -> list[str]:
+        neighbors, unreachable_peers = self._overlay.neighbors, self._list_unreachable()
+        partners = [self._rng.choice(neighbors)] if neighbors else []
+        peers = partners + self._choose_unreachable(unreachable_peers)
+        peers += self._choose_seed(partners, len(self._state.peers.live), len(unreachable_peers))
+        # A stalled member leads a cluster of its own, and chance would take minutes to find it.
+        if self.silent_seeds:
+            peers.append(self._rng.choice(list(self.silent_seeds)))
+        # A crowd of newcomers knows only its seed. Their rounds, on top of their polls, would keep it from catching up.
+        return [peer for peer in dict.fromkeys(peers) if peer != self._catch_up.peer]
+
+    def _list_unreachable(self) -> list[str]:
+        absent_peers = self._state.peers.absent
+        return [peer.endpoint for peer in absent_peers if peer.liveness is Liveness.DOWN and not peer.is_gone]
+
+    def _choose_unreachable(self, peers: list[str]) -> list[str]:
+        probability = CONTACTS_PER_UNREACHABLE * len(peers) / (len(self._state.peers.live) + 1)
+        return [self._rng.choice(peers)] if peers and self._rng.random() < probability else []
+
+    def _search_own_host(self) -> list[str]:
+        """Return the next seeds to try after a pause. No other member shares this work, so none is left to chance."""
+        peers = self._unsearched_seeds[:SEARCHED_PORTS_PER_ROUND]
+        del self._unsearched_seeds[:SEARCHED_PORTS_PER_ROUND]
+        return peers
+
+    def _search_lost_hosts(self) -> list[str]:
+        """Return seeds on the hosts without a live member. By chance alone, two clusters would stay apart for hours."""
+        hosts = list(filter(self._is_lost, self._seeds_by_host.values()))
+        if not hosts or self._rng.random() >= CONTACTS_PER_UNREACHABLE / (len(self._state.peers.live) + 1):
+            return []
+        peers = []
+        for seeds in self._rng.sample(hosts, min(len(hosts), SEARCHED_HOSTS_MAX)):
+            # The first process on a host takes the first port, and a shared map waits only briefly to be found.
+            peers.append(seeds[0])
+            start = self._round * SEARCHED_PORTS_PER_ROUND
+            peers += [seeds[(start + offset) % len(seeds)] for offset in range(SEARCHED_PORTS_PER_ROUND)]
+        return peers
+
+    def _is_lost(self, seeds: list[str]) -> bool:
+        state = self._state
+        if state.endpoint in seeds or any(map(state.is_live_member, seeds)):
+            return False
+        # A name or a load balancer that stands for live members would otherwise be called in every round for ever.
+        # Seeds are taken for the members' own addresses once any of them has been a member's endpoint. A balancer
+        # that is listed beside such seeds gets two calls per round from the whole cluster.
+        return any(seed in state.table for seed in self.seeds)
+
+    def _choose_seed(self, partners: list[str], live_count: int, unreachable_count: int) -> list[str]:
+        """Return a seed with probability S / (L + U), or always if no peer is live (CASSANDRA-150).
+
+        S, L and U are the numbers of seeds, live peers and unreachable peers.
+        """
+        seeds = self._list_seed_candidates()
+        if not seeds or (live_count >= len(seeds) and not set(seeds).isdisjoint(partners)):
+            return []
+        probability = len(seeds) / (live_count + unreachable_count) if live_count else 1.0
+        return [self._rng.choice(seeds)] if self._rng.random() <= probability else []
+
+    def _list_seed_candidates(self) -> list[str]:
+        table = self._state.table
+        seeds = [seed for seed in self.seeds if seed in table and seed != self._state.endpoint]
+        aliases = [seed for seed in self.seeds if seed not in table]
+        if aliases and self._rng.random() < SEED_ALIAS_PROBABILITY:
+            # Pick only one. Aliases of members known by another address would otherwise be contacted in every round.
+            seeds.append(self._rng.choice(aliases))
+        return seeds

@@ -1,0 +1,157 @@
+"""Administrative removal of other nodes: the ``remove`` and ``assassinate`` operations.
+
+Both operations create a new generation for the target node and set REMOVED_BY in it. This is the only exception to the
+rule that a node's state is written only by that node. Neither operation blocks, because the time of the target's last
+heartbeat is already known. (Cassandra's assassinate blocked gossip for 34 s.)
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final, NamedTuple
+
+from gossiper.core.model.application_states import (
+    JOINED_STATUSES,
+    ApplicationState,
+    format_left_status,
+    format_removed_status,
+)
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import EndpointState, Liveness, VersionedValue
+from gossiper.core.model.versions import COUNTER_BITS, REMOVAL_STEP
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.liveness import RUNNING_INTERVALS
+from gossiper.errors import LifecycleError
+from gossiper.limits import INTERVAL_MS_MIN
+
+#: The heartbeat of a removal generation. Two operators who remove a node concurrently create the same generation. Its
+#: version is derived from the content, so that all nodes converge on the same one of the two. This tick leaves room for
+#: a million versions.
+REMOVAL_TICK: Final = 1 << 16
+#: The interval of a removal generation. The minimum is used, so that ``REMOVAL_TICK`` stands for only eleven minutes.
+#: Peers reject the heartbeat unless that much time can have passed.
+REMOVAL_INTERVAL_MS: Final = INTERVAL_MS_MIN
+
+
+class _Target(NamedTuple):
+    """The member that a removal affects."""
+
+    host_id: str
+    """The full host id, or an empty string if this node knows none for the endpoint."""
+    endpoint: str
+    """The ``host:port`` of the member."""
+    generation: int
+    """The member's last known generation. If none is known, it is just below the current time."""
+    replaces: str
+    """The member's REPLACES value, or an empty string. The nodes that it lists must stay replaced."""
+
+
+def _describe_target(state: ClusterState, member: Member) -> _Target:
+    """Return what a removal records about a member, which may have been dead since before a full cluster restart."""
+    saved_peer = state.saved_peers.get(member.endpoint)
+    if saved_peer is not None:
+        return _Target(saved_peer.host_id, member.endpoint, saved_peer.generation, "")
+    if not member.generation:
+        # Its generations are unknown, but the current time is higher than that of any earlier start.
+        return _Target("", member.endpoint, int(state.now.wall) - REMOVAL_STEP, "")
+    replaces = member.get(ApplicationState.REPLACES) if member.status in JOINED_STATUSES else None
+    return _Target(member.host_id or "", member.endpoint, member.generation, replaces or "")
+
+
+def build_removal(state: ClusterState, host_id: str) -> EndpointState:
+    """Return a new generation that marks the node with ``host_id`` as removed.
+
+    Raises:
+        LifecycleError: If the node is unknown, is the local node, may be alive, or has already left or been removed.
+    """
+    member = state.hosts.find(host_id)
+    if member is None:
+        raise LifecycleError(f"no node has host id {host_id}; run 'nodetool status' to list the host ids")
+    _check_removable(state, member)
+    _check_startup_grace(state, member)
+    if member.liveness is not Liveness.DOWN:
+        raise LifecycleError(
+            f"cannot remove {member.endpoint}: it is {member.liveness.value}, not down; "
+            "run 'nodetool decommission' on it, or stop it first"
+        )
+    if state.peers.is_running(member):
+        raise LifecycleError(
+            f"cannot remove {member.endpoint}: it is down, but still running and sending heartbeats; "
+            "ask 'nodetool why' about it, or stop it first"
+        )
+    status = format_removed_status(host_id, state.now.wall)
+    return _build_next_generation(state, _describe_target(state, member), status)
+
+
+def build_assassination(state: ClusterState, endpoint: str, *, force: bool) -> EndpointState:
+    """Return a new generation that marks the node at ``endpoint`` as having left.
+
+    Raises:
+        LifecycleError: If the endpoint is unknown, is the local node, has already left or been removed, or may still be
+            running and ``force`` is not set.
+    """
+    member = state.table.get(endpoint)
+    # Otherwise a mistyped address is reported as removed, while the intended member stays.
+    if member is None:
+        raise LifecycleError(
+            f"cannot assassinate {endpoint}: it is unknown to gossip on this node; check the address with "
+            "'nodetool status', and use 'nodetool removenode' if it is listed there"
+        )
+    _check_removable(state, member)
+    if not force:
+        _check_startup_grace(state, member)
+        if state.peers.is_running(member):
+            raise LifecycleError(
+                f"cannot assassinate {endpoint}: it may be alive, because it is not down yet or still sends "
+                "heartbeats; stop it and try again, or use --force"
+            )
+    return _build_next_generation(state, _describe_target(state, member), format_left_status(state.now.wall))
+
+
+def _check_removable(state: ClusterState, member: Member) -> None:
+    if member is state.table.local:
+        raise LifecycleError(
+            "a node cannot remove itself; run 'nodetool decommission' on it, or stop it and remove it from another node"
+        )
+    if member.is_gone:
+        raise LifecycleError(f"{member.endpoint} is already gone from the cluster (status {member.status})")
+
+
+def _check_startup_grace(state: ClusterState, member: Member) -> None:
+    """Raise ``LifecycleError`` if this node started too recently to tell whether a saved peer is alive."""
+    elapsed_seconds = state.now.monotonic - state.table.local.known_since
+    grace_seconds = RUNNING_INTERVALS * state.table.local.interval_seconds
+    if not member.generation and elapsed_seconds < grace_seconds:
+        raise LifecycleError(
+            f"{member.endpoint} is only known from disk and may still be alive, because this node "
+            f"started just {elapsed_seconds:.1f} s ago; try again in {grace_seconds - elapsed_seconds:.1f} s"
+        )
+
+
+def _build_next_generation(state: ClusterState, target: _Target, status: str) -> EndpointState:
+    """Build the state that records a removal, in the generation after the target's last known one."""
+    endpoint, generation = target.endpoint, target.generation + REMOVAL_STEP
+    if generation > state.table.generation_max:
+        raise LifecycleError(
+            f"cannot remove {endpoint}: generation {generation} is too far in the future for peers to accept it"
+        )
+    values = {ApplicationState.STATUS: status}
+    if target.host_id:
+        values[ApplicationState.HOST_ID] = target.host_id
+    if target.replaces:
+        values[ApplicationState.REPLACES] = target.replaces
+    values[ApplicationState.REMOVED_BY] = state.table.local.host_id or ""
+    content = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
+    # Of two removals, the higher version wins completely, because ``gc_version`` discards all older values.
+    version = 1 + zlib.crc32(content.encode()) % (REMOVAL_TICK << COUNTER_BITS)
+    return EndpointState(
+        endpoint=endpoint,
+        generation=generation,
+        interval_ms=REMOVAL_INTERVAL_MS,
+        heartbeat=REMOVAL_TICK,
+        from_version=0,
+        states_version=version,
+        gc_version=version,
+        reset=True,
+        values=tuple((str(key), VersionedValue(version, value)) for key, value in sorted(values.items())),
+    )

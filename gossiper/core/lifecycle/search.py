@@ -1,0 +1,423 @@
+"""The search for the cluster, which ends with the decision to join it, to start it, or to give up.
+
+The node sends SYNs in generation 0, and merges the replies into its ordinary view. Members answer such a SYN without
+learning anything from it, and starting nodes answer with an empty ACK.
+
+Source: Cassandra's ``Gossiper.doShadowRound``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from gossiper.core.exchange.digests import DigestExchange
+from gossiper.core.exchange.peer_checks import check_peer, find_reply_failure
+from gossiper.core.lifecycle.clocks import PeerClocks
+from gossiper.core.lifecycle.identity import IdentityCheck, Inheritance, JoinRequest
+from gossiper.core.lifecycle.phases import ALONE_INTERVALS, Lifecycle, Phase, Progress
+from gossiper.core.lifecycle.targets import RETRY_INTERVALS, Targets
+from gossiper.core.model.effects import (
+    Disconnect,
+    Effect,
+    EngineEvent,
+    ReplyReceived,
+    RequestReceived,
+    SeedsChanged,
+    Send,
+    SendFailed,
+    SendReply,
+    Warn,
+)
+from gossiper.core.model.endpoints import format_port_ranges
+from gossiper.core.model.member import LivenessState, Member
+from gossiper.core.model.messages import (
+    ALL_BUCKETS,
+    STARTUP_GENERATION,
+    EndpointState,
+    GossipDigestAck,
+    GossipDigestSyn,
+    Request,
+)
+from gossiper.core.model.versions import to_wait_seconds
+from gossiper.core.state.cluster import ClusterState
+from gossiper.core.state.liveness import RUNNING_INTERVALS
+from gossiper.core.state.quarantine import PLACEHOLDER_HEARTBEAT
+from gossiper.errors import CONNECTION_REFUSED, UNTRUSTED, JoinError, PeerProtocolError
+from gossiper.limits import ENDPOINTS_MAX
+
+#: The number of intervals to wait for a node to start at an address that refuses connections.
+ABSENT_PEER_WAIT_INTERVALS: Final = 10
+#: The factor by which the search may exceed its timeout while deferred states keep arriving.
+CATCH_UP_TIMEOUT_FACTOR: Final = 20
+#: How long a founder searches on if all targets are ports of its own host, where no link can be down. Members
+#: on other hosts that are not seeds have this long to find it before it leads.
+LOCAL_ALONE_INTERVALS: Final = 3
+
+
+class Search:
+    """Calls the targets of a starting node, and decides. The engine calls :meth:`step` after every event.
+
+    Attributes:
+        outcome: What the node inherits if it may start its generation, the error if not, or None until that is known.
+        targets: The addresses that are called.
+        clocks: The clocks of the nodes that have replied.
+        members_that_replied: The advertised endpoints of the members that have replied.
+    """
+
+    def __init__(
+        self,
+        state: ClusterState,
+        lifecycle: Lifecycle,
+        digests: DigestExchange,
+        request: JoinRequest,
+        former_peers: Mapping[str, str],
+    ) -> None:
+        self.outcome: Inheritance | JoinError | None = None
+        self.targets = Targets(state, former_peers)
+        self.clocks = PeerClocks()
+        self.members_that_replied: dict[str, None] = {}
+        self._state, self._lifecycle, self._digests, self._request = state, lifecycle, digests, request
+        self._interval_seconds = state.table.local.interval_seconds
+        self._seed_errors: tuple[str, ...] = ()
+        self._started_at = math.inf
+        """The time at which the seeds became known."""
+        self._checking_since = self._reported_at = math.inf
+        self._source: str | None = None
+        """The peer that is sending more states than fit in one ACK. No other peer is asked in the meantime."""
+        self._progressed_at = -math.inf
+        """The time of the last incomplete ACK that brought something new."""
+        self._saved_members: dict[str, Member] = {}
+        self._was_called = False
+        self._last_syn_ms = 0
+        self._looped_syns_ms: set[int] = set()
+        """The timestamps of this node's own SYNs that were routed back to it."""
+
+    @property
+    def _waited_seconds(self) -> float:
+        return self._state.now.monotonic - self._started_at
+
+    def _set_seeds(self, seeds: tuple[str, ...], errors: tuple[str, ...]) -> None:
+        """Start or continue the search with ``seeds``. ``errors`` describe the sources that could not be read."""
+        self.targets.set_seeds(seeds, is_complete=not errors)
+        # Seeds that were discovered late get the full time to reply.
+        if self._started_at == math.inf or (self._seed_errors and self.targets.seeds and not errors):
+            self._started_at = self._state.now.monotonic
+        self._seed_errors = errors
+
+    def step(self) -> list[Effect]:
+        """Set ``outcome`` if it is known, and return the calls that are due and the warnings."""
+        if self.outcome is not None or self._started_at == math.inf or not self._lifecycle.is_starting:
+            return []
+        try:
+            self.outcome = self._decide()
+        except JoinError as error:
+            self.outcome = error
+            return []
+        if self.outcome is not None:
+            return self._list_warnings()
+        if self._source is not None:
+            return []
+        return list(map(self._call, self.targets.take_due(is_urgent=bool(self.members_that_replied))))
+
+    def _call(self, peer: str) -> Effect:
+        syn = self._digests.build_syn(ALL_BUCKETS)
+        # Each SYN has a unique timestamp, so that this node can recognize one that loops back to it.
+        self._last_syn_ms = max(syn.as_of_ms, self._last_syn_ms + 1)
+        digests = {member.endpoint: member.build_digest() for member in self._saved_members.values()}
+        digests |= {digest.endpoint: digest for digest in syn.digests}
+        receiver = "" if peer in self.targets.seeds else self.targets.former_peers.get(peer, "")  # Any seed will do.
+        return Send(peer, replace(syn, as_of_ms=self._last_syn_ms, digests=tuple(digests.values()), receiver=receiver))
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    def handle(self, event: EngineEvent) -> list[Effect]:
+        """Return the effects of an event. Only seeds and the outcomes of calls matter to a node that is starting.
+
+        Raises:
+            PeerProtocolError: For any request but the SYN of a node that is starting too.
+        """
+        match event:
+            case SeedsChanged(seeds, errors):
+                self._set_seeds(seeds, errors)
+            case RequestReceived(request):
+                return self._handle_request(request)
+            case ReplyReceived(peer, GossipDigestSyn() as syn, GossipDigestAck() as ack):
+                failure = find_reply_failure(self._state, event)
+                return self._handle_ack(peer, syn, ack) if failure is None else self._handle_failure(failure)
+            case SendFailed():
+                return self._handle_failure(event)
+        return []
+
+    def _handle_request(self, request: Request) -> list[Effect]:
+        try:
+            check_peer(self._state, request.sender)
+        except PeerProtocolError as error:
+            # This node speaks for no cluster yet, so its rejection must not end the search of the sender.
+            raise PeerProtocolError("not_running", f"this node is starting; {error.detail}") from None
+        sender, is_own_address = request.sender, request.sender.endpoint == self._state.endpoint
+        is_starting = sender.generation == STARTUP_GENERATION
+        self._was_called |= not (is_starting or is_own_address)
+        # A node that is about to become a member must not pass for one that is starting. Its peers will retry.
+        if self.outcome is not None or not is_starting or not isinstance(request, GossipDigestSyn):
+            raise PeerProtocolError("not_running", "this node is starting")
+        if is_own_address:
+            self._looped_syns_ms.add(request.as_of_ms)
+        elif sender.endpoint in self.targets.seeds:
+            self.targets.record_starting(sender.endpoint, sender.endpoint)
+        return [SendReply(GossipDigestAck(self._state.sender, self._state.now.wall_ms))]
+
+    def _handle_ack(self, peer: str, syn: GossipDigestSyn, ack: GossipDigestAck) -> list[Effect]:
+        """Process an ACK. ``peer`` is the address that was called, which may differ from the advertised one."""
+        state, endpoint = self._state, ack.sender.endpoint
+        if self._source == peer:
+            self._source = None
+        if syn.as_of_ms in self._looped_syns_ms:
+            self.targets.record_self_contact(peer)
+            return []
+        self.targets.end_call(peer)
+        if endpoint == state.endpoint:
+            detail = f"another starting node also advertises {endpoint}"
+            return self._handle_failure(SendFailed(peer, syn, "own_endpoint", detail, is_permanent=True))
+        self.clocks.record(endpoint, state.now.wall - ack.as_of_ms / 1000)
+        if ack.sender.generation == STARTUP_GENERATION:
+            self.targets.record_starting(peer, endpoint)
+            return []
+        return self._handle_report(peer, ack)
+
+    def _handle_report(self, peer: str, ack: GossipDigestAck) -> list[Effect]:
+        state, now = self._state, self._state.now.monotonic
+        self.members_that_replied[ack.sender.endpoint] = None
+        gossiped_states = [item for item in ack.states if item.heartbeat != PLACEHOLDER_HEARTBEAT]
+        new_count = state.apply(gossiped_states, ack.sender.endpoint)
+        new_count += sum(self._add_saved_member(item) for item in ack.states if item.heartbeat == PLACEHOLDER_HEARTBEAT)
+        if not ack.deferred:
+            self._lifecycle.apply(Progress.VIEW_COMPLETE)
+            self._checking_since, self._reported_at = min(self._checking_since, now), now
+        elif new_count:  # Ask again only after progress, because rejected states would be sent again without end.
+            self._progressed_at = now
+            if self._source is None and self._lifecycle.phase is Phase.SEARCHING:
+                self._source = peer
+                return [self._call(peer)]
+        return []
+
+    def _add_saved_member(self, state: EndpointState) -> bool:
+        """Keep a record that the peer has only on disk or in its quarantine. It is never gossiped."""
+        known = self._saved_members.get(state.endpoint)
+        is_newer = len(self._saved_members) < ENDPOINTS_MAX if known is None else state.generation > known.generation
+        if not is_newer or state.generation > self._state.table.generation_max:
+            return False
+        member = Member(
+            state.endpoint,
+            state.generation,
+            state.interval_ms,
+            self._state.now.monotonic,
+            values=dict(state.values),
+            state=LivenessState.DOWN,
+        )
+        self._saved_members[state.endpoint] = member
+        return True
+
+    def _handle_failure(self, failure: SendFailed) -> list[Effect]:
+        """Record that a SYN has failed."""
+        peer, effects = failure.peer, list[Effect]()
+        if self._source == peer:
+            self._source = None
+        if self.targets.record_failure(failure):
+            text = f"starting without seed {peer}, which is stalled or belongs to another program: {failure.detail}"
+            effects.append(Warn(f"skipped {peer}", text))
+        if failure.reason == "deadline" and not self.members_that_replied:
+            effects.append(Disconnect(peer))  # A host name may resolve to another address by now.
+        return effects
+
+    # -- the decision ------------------------------------------------------------------------------------------------
+
+    def _decide(self) -> Inheritance | None:
+        """Return what this node inherits, or None if it must keep calling.
+
+        Raises:
+            JoinError: If this node may not join, or has reached no member in time.
+        """
+        if (clock_error := self.clocks.find_error()) is not None:
+            # More peers may still reply, and show that this clock is right.
+            is_pending = any(
+                peer not in self.clocks and peer not in self.targets.outcomes for peer in self.targets.current
+            )
+            if is_pending and self._waited_seconds < RETRY_INTERVALS * self._interval_seconds:
+                return None
+            raise clock_error
+        if self._lifecycle.phase is Phase.CHECKING:
+            return self._check_identity()
+        if self._is_receiving() or not self._may_found():
+            return None
+        check = self._create_check()
+        check.check_departure()
+        return check.build_inheritance()
+
+    def _create_check(self) -> IdentityCheck:
+        saved_members = self._saved_members.values()
+        return IdentityCheck(
+            self._state, self._request, saved_members, reported_at=self._reported_at, was_called=self._was_called
+        )
+
+    def _check_identity(self) -> Inheritance | None:
+        state, timeout_seconds = self._state, self._request.timeout_seconds
+        record = state.table.get(state.endpoint)
+        if record is not None and record.host_id is None and not record.is_gone:
+            if self._waited_seconds < timeout_seconds:
+                return None
+            raise JoinError(f"cannot join: the cluster knows {state.endpoint}, but no peer reported its host id")
+        inheritance = self._create_check().run()
+        # The last report of a member stays in force if the peers stop or forget it, so this wait needs a deadline too.
+        seconds_max = timeout_seconds + 2 * RUNNING_INTERVALS * self._interval_seconds
+        if inheritance is None and state.now.monotonic - self._checking_since >= seconds_max:
+            raise JoinError(
+                "cannot tell whether the node that this one would take over from is still running, because the members "
+                "have stopped reporting on it; check that they are running, and try again"
+            )
+        return inheritance
+
+    def _is_receiving(self) -> bool:
+        """Return True if a member has recently sent some of the states, and the rest is worth waiting for."""
+        timeout_seconds = self._request.timeout_seconds
+        is_receiving = self._state.now.monotonic - self._progressed_at < timeout_seconds
+        if is_receiving and self._waited_seconds >= CATCH_UP_TIMEOUT_FACTOR * timeout_seconds:
+            raise JoinError(
+                f"the members' states have not all arrived in {self._waited_seconds:.0f} s, because the link is too "
+                "slow for them; publish less metadata, or raise `join_timeout_seconds`"
+            )
+        return is_receiving
+
+    def _may_found(self) -> bool:
+        """Return True if this node starts a new cluster now, and False if it keeps searching.
+
+        Raises:
+            JoinError: If it has searched for long enough, but must not start a cluster.
+        """
+        targets = self.targets
+        if not (targets.seeds or targets.former_peers or self._seed_errors):
+            if self._request.replace is not None:
+                raise JoinError(
+                    f"cannot replace {self._request.replace}: there is no seed to contact; configure `seeds`"
+                )
+            return True
+        if not self._is_rejected_by_all():
+            if not self._is_replacement_pending() and self._has_waited_for_others():
+                return True
+            if self._waited_seconds < self._request.timeout_seconds:
+                return False
+        raise self._build_search_error()
+
+    def _is_rejected_by_all(self) -> bool:
+        outcomes = [self.targets.outcomes.get(peer) for peer in self.targets.current]
+        return not self._seed_errors and all(outcome is not None and outcome.is_permanent for outcome in outcomes)
+
+    def _is_replacement_pending(self) -> bool:
+        """Return True if this node must replace another, and its former peers do not show that it already has."""
+        target, peers = self._request.replace, self.targets.former_peers
+        return target is not None and (not peers or target in peers or target in peers.values())
+
+    def _has_waited_for_others(self) -> bool:
+        """Return True if this node is entitled to start the cluster, and no other node is expected to do so."""
+        targets = self.targets
+        # While a source of seeds cannot be read, there may be a cluster that this node does not know about.
+        is_seed, was_member = targets.is_seed and not self._seed_errors, bool(targets.former_peers)
+        if is_seed and all(map(self._yields_to_this_node, targets.current)):
+            return True
+        if self._waited_seconds >= self._request.timeout_seconds and (is_seed or was_member):
+            return True
+        return self._has_waited_for_absent_peers() and (is_seed or self._may_stand_in_for_seeds())
+
+    def _may_stand_in_for_seeds(self) -> bool:
+        targets = self.targets
+        # A seed that is also starting takes precedence. Behind a load balancer, nobody knows that it is a seed.
+        has_alias = any(peer != endpoint for peer, endpoint in targets.starting.items())
+        return has_alias or (bool(targets.former_peers) and targets.starting.keys().isdisjoint(targets.seeds))
+
+    def _yields_to_this_node(self, peer: str) -> bool:
+        """Return True if this seed need not wait for ``peer``.
+
+        Of seeds that start together, the one with the lowest endpoint starts the cluster. Each listens before it sends,
+        so in any pair at least one discovers the other. An absent former peer may be restarting with a record of this
+        node's removal.
+        """
+        targets = self.targets
+        if peer in targets.starting:
+            return targets.starting[peer] > self._state.endpoint or peer not in targets.seeds
+        return targets.is_absent(peer) and peer not in targets.former_peers
+
+    def _has_waited_for_absent_peers(self) -> bool:
+        targets = self.targets
+        if targets.is_scanning and not targets.former_peers:
+            return False  # The first seed starts the cluster, and its scan may take long.
+        has_all_outcomes = bool(targets.starting) or not targets.list_unresponsive()
+        return has_all_outcomes and self._waited_seconds >= ABSENT_PEER_WAIT_INTERVALS * self._interval_seconds
+
+    def _build_search_error(self) -> JoinError:
+        cluster_name, peers = self._state.cluster_name, self.targets.current
+        outcomes = [self.targets.outcomes.get(peer) for peer in peers]
+        peers_by_detail: dict[str, list[str]] = {}
+        for peer, outcome in zip(peers, outcomes, strict=True):
+            detail = "no reply yet" if outcome is None else outcome.detail
+            if outcome is not None and outcome.reason == CONNECTION_REFUSED:
+                detail = "connection refused"  # The text of gRPC names the port, so a range would repeat it.
+            peers_by_detail.setdefault(detail, []).append(peer)
+        attempts = [f"{format_port_ranges(group)} ({detail})" for detail, group in peers_by_detail.items()]
+        if {outcome and outcome.reason for outcome in outcomes} == {UNTRUSTED}:
+            return JoinError(f"cannot join cluster {cluster_name!r} through {attempts[0]}")
+        problem = (
+            f"reached no member of cluster {cluster_name!r} in {self._waited_seconds:.1f} s; "
+            f"tried {'; '.join((*attempts, *self._seed_errors))}"
+        )
+        if self._is_replacement_pending():
+            return JoinError(
+                f"cannot replace {self._request.replace}: {problem}. A replacement never starts a new cluster, so try "
+                "again when another seed is running, or add a running member to the seeds"
+            )
+        return JoinError(
+            f"{problem}. Check that a seed is running, and that its address and the cluster name are correct"
+        )
+
+    # -- after the decision ------------------------------------------------------------------------------------------
+
+    def compute_alone_seconds(self, *, has_seed_sources: bool) -> float:
+        """Return how long this node keeps searching before it leads alone, if it has found no member.
+
+        ``has_seed_sources`` is True if the seeds come from names or files, which may be out of date.
+        """
+        peers = (*self.targets.seeds, *self.targets.former_peers)
+        seconds = to_wait_seconds(ALONE_INTERVALS, self._interval_seconds)
+        if not all(map(self.targets.is_on_local_host, peers)):
+            # A refusal may come from this node's own host, as it does while a sidecar proxy starts. It therefore
+            # shortens the start, but not the search.
+            return max(seconds, self._request.timeout_seconds - self._waited_seconds)
+        if has_seed_sources:
+            return seconds
+        # Every worker listens on a port of the range before it scans, so one of any two has found the other.
+        has_scanned_all = self.targets.is_scanning and not (self.targets.skipped or self.targets.former_peers)
+        # Members on other hosts that are not seeds must find this node first, or it would repeat their runs.
+        is_private = self._state.endpoint.startswith("127.0.0.1:")
+        if is_private and (has_scanned_all or not peers):
+            return 0.0
+        return to_wait_seconds(LOCAL_ALONE_INTERVALS, self._interval_seconds)
+
+    def _list_warnings(self) -> list[Effect]:
+        warnings: list[Effect] = []
+        if clock_warning := self.clocks.format_warning():
+            warnings.append(Warn("peer_clocks", clock_warning))
+        if self._lifecycle.phase is Phase.SEARCHING and (missing_peers := self._describe_missing_peers()):
+            text = f"alone endpoint={self._state.endpoint}: starting a new cluster without {missing_peers}"
+            warnings.append(Warn("alone", text))
+        return warnings
+
+    def _describe_missing_peers(self) -> str:
+        """Return the targets that may be members although this node has not reached them, for a message."""
+        targets, parts = self.targets, []
+        if silent_peers := targets.list_unresponsive():
+            parts.append(f"{format_port_ranges(silent_peers)}, which did not reply")
+        refusing_peers = [peer for peer, outcome in targets.outcomes.items() if outcome.reason == CONNECTION_REFUSED]
+        if refusing_peers := [peer for peer in refusing_peers if not targets.is_on_local_host(peer)]:
+            parts.append(f"{format_port_ranges(refusing_peers)}, which refused the connection")
+        return ", and without ".join(parts)

@@ -1,0 +1,160 @@
+"""Records kept outside the endpoint table: quarantined endpoints and the saved peers of an earlier run.
+
+``Quarantine`` prevents a removed, replaced or forgotten node from being reintroduced by a peer with stale state
+(CASSANDRA-2371, CASSANDRA-8260). A higher generation is a real restart and is accepted.
+
+``SavedPeers`` covers a member that stays dead across a full cluster restart. No node has gossip state for it, so it
+could be neither replaced nor removed (CASSANDRA-16213). However, its peers still have its host id and generation on
+disk. These are provided to starting nodes and to the ``remove`` operation. They are never gossiped, and
+never cause an endpoint to be marked alive.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from gossiper.core.model.application_states import GONE_EXPIRE_SECONDS, ApplicationState
+from gossiper.core.model.messages import EndpointState, VersionedValue
+from gossiper.core.model.versions import version_of
+
+#: The maximum number of endpoints per kind of quarantine, at 100 bytes each. The oldest entries are evicted first.
+QUARANTINE_ENTRIES_MAX: Final = 10_000
+FOREVER: Final = math.inf
+
+#: The granularity of ``SavedPeer.seen_seconds``. Whole hours avoid rewriting the file in every round.
+SEEN_GRANULARITY_SECONDS: Final = 3600
+#: The heartbeat of a state that was not published by its owner. Real heartbeats start at 1.
+PLACEHOLDER_HEARTBEAT: Final = 0
+
+
+class Quarantine:
+    """A record of dropped endpoints, with the highest rejected generation of each."""
+
+    def __init__(self) -> None:
+        self._permanent_entries: dict[str, int] = {}
+        self._temporary_entries: dict[str, tuple[int, float]] = {}
+        """The rejected generation of each endpoint, and the monotonic time at which the entry expires."""
+
+    def __len__(self) -> int:
+        """Return the number of quarantine entries."""
+        return len(self._permanent_entries) + len(self._temporary_entries)
+
+    def add(self, endpoint: str, generation: int, until: float) -> None:
+        """Quarantine all generations of ``endpoint`` up to and including ``generation``.
+
+        The entry expires at the monotonic time ``until``. Pass ``FOREVER`` to make it permanent.
+        """
+        if until == FOREVER:
+            self._permanent_entries[endpoint] = max(generation, self._permanent_entries.pop(endpoint, 0))
+        else:
+            self._temporary_entries[endpoint] = (generation, until)
+        for endpoints in (self._permanent_entries, self._temporary_entries):
+            if len(endpoints) > QUARANTINE_ENTRIES_MAX:
+                endpoints.pop(next(iter(endpoints)))
+
+    def is_rejected(self, endpoint: str, generation: int, now: float) -> bool:
+        """Return True if gossip about this generation of ``endpoint`` must be ignored."""
+        rejected_generation = self.last_rejected_generation(endpoint, now)
+        return rejected_generation is not None and generation <= rejected_generation
+
+    def is_permanent(self, endpoint: str, generation: int) -> bool:
+        """Return True if this generation of ``endpoint`` will never be accepted again."""
+        return generation <= self._permanent_entries.get(endpoint, -1)
+
+    def last_rejected_generation(self, endpoint: str, now: float) -> int | None:
+        """Return the highest rejected generation of ``endpoint``, or None if it is not quarantined."""
+        generation, until = self._temporary_entries.get(endpoint, (-1, now))
+        rejected_generation = max(self._permanent_entries.get(endpoint, -1), generation if now < until else -1)
+        return None if rejected_generation < 0 else rejected_generation
+
+    def drop_expired(self, now: float) -> None:
+        """Remove the temporary entries that have expired."""
+        self._temporary_entries = {
+            endpoint: entry for endpoint, entry in self._temporary_entries.items() if entry[1] > now
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class SavedPeer:
+    """The last known details of a peer. Fields that the peer never published are empty strings."""
+
+    endpoint: str
+    host_id: str
+    datacenter: str
+    rack: str
+    generation: int
+    seen_seconds: int = 0
+    """The Unix time at which the peer was last seen as a member, rounded down to the hour, or 0 if unknown."""
+
+
+def round_seen_time(wall_seconds: float) -> int:
+    """Round a wall-clock time down to the granularity of ``SavedPeer.seen_seconds``."""
+    return int(wall_seconds) // SEEN_GRANULARITY_SECONDS * SEEN_GRANULARITY_SECONDS
+
+
+class SavedPeers:
+    """The peers saved by an earlier run that have not appeared in gossip during this run.
+
+    Each peer is kept for three days after it was last seen, which matches how long the cluster remembers a removal.
+    """
+
+    def __init__(self) -> None:
+        self._peers: dict[str, SavedPeer] = {}
+        self._endpoints: dict[str, str] = {}
+        """The endpoint of each saved peer, by host id."""
+
+    def add(self, peers: Iterable[SavedPeer], wall_seconds: float) -> None:
+        """Add the unexpired peers that have a host id and a generation, keeping the newest one for each host id."""
+        for peer in peers:
+            if not (peer.host_id and peer.generation):
+                continue
+            if existing_peer := self.find_by_host_id(peer.host_id):
+                if existing_peer.generation >= peer.generation:
+                    continue
+                self.drop(existing_peer.endpoint)
+            self.drop(peer.endpoint)
+            self._endpoints[peer.host_id] = peer.endpoint
+            # Clamp the time, because one in the future must come from a wrong clock.
+            self._peers[peer.endpoint] = replace(peer, seen_seconds=min(peer.seen_seconds, int(wall_seconds)))
+        self.drop_expired(wall_seconds)
+
+    def drop(self, endpoint: str) -> None:
+        """Remove the saved peer at ``endpoint``, if there is one."""
+        peer = self._peers.pop(endpoint, None)
+        if peer is not None:
+            del self._endpoints[peer.host_id]
+
+    def drop_expired(self, wall_seconds: float) -> None:
+        """Remove the peers that were last seen more than three days ago."""
+        expired_peers = [
+            peer for peer in self._peers.values() if wall_seconds >= peer.seen_seconds + GONE_EXPIRE_SECONDS
+        ]
+        for peer in expired_peers:
+            self.drop(peer.endpoint)
+
+    def get(self, endpoint: str) -> SavedPeer | None:
+        """Return the saved peer at ``endpoint``, or None."""
+        return self._peers.get(endpoint)
+
+    def find_by_host_id(self, host_id: str) -> SavedPeer | None:
+        """Return the saved peer with ``host_id``, or None."""
+        return self._peers.get(self._endpoints.get(host_id, ""))
+
+    def all(self) -> list[SavedPeer]:
+        """Return all saved peers, sorted by endpoint."""
+        return [peer for _, peer in sorted(self._peers.items())]
+
+
+def build_rejection_state(endpoint: str, generation: int, interval_ms: int) -> EndpointState:
+    """Build the state that notifies a node that its generations up to ``generation`` are rejected."""
+    return EndpointState(endpoint, generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0)
+
+
+def build_saved_state(peer: SavedPeer, interval_ms: int) -> EndpointState:
+    """Build the state of a saved peer, to be sent to a node that is starting."""
+    host_id = VersionedValue(version_of(PLACEHOLDER_HEARTBEAT, 1), peer.host_id)
+    values = ((str(ApplicationState.HOST_ID), host_id),)
+    return EndpointState(peer.endpoint, peer.generation, interval_ms, PLACEHOLDER_HEARTBEAT, 0, 0, values)

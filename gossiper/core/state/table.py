@@ -1,0 +1,183 @@
+"""The endpoint table, which stores the members and keeps checksums of their gossiped state.
+
+The checksum of a member is a hash of its digest. The table keeps the XOR of those, in total and per bucket, so two
+nodes can compare their views without visiting the members. A checksum must cover only what converges:
+
+* An endpoint of which only the address is known is not gossiped, and has no checksum.
+* Tombstones are not covered, because the nodes purge them at different times. Neither are the values of a member that
+  has left or was removed, because a node that restarts keeps only some of them.
+* The heartbeat of an admitted member changes every interval and concerns only its monitors, so it is not covered.
+* The heartbeat of any other member is covered. It converges if that member is dead, which dates its end for all nodes.
+  If it is running although nobody reaches it, the heartbeat is the only way for all nodes to learn that.
+* Without monitors, nobody is admitted and no heartbeat is covered, because ``detection.heartbeats`` carries them all.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest, xxh32_intdigest
+
+from gossiper.core.model.application_states import ApplicationState, parse_expiry_ms, parse_status
+from gossiper.core.model.events import EndpointView, MembershipEvent
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import Buckets, VersionedValue
+from gossiper.core.model.versions import Now
+from gossiper.limits import BUCKETS_MAX, GENERATION_AHEAD_SECONDS_MAX
+
+_DIGEST_NUMBERS: Final = struct.Struct("<5Q")
+
+
+class EndpointTable:
+    """The members that one node knows, by endpoint, and the changes that the engine has yet to pass on.
+
+    Attributes:
+        local: The local node. It is not in the table until it has started a generation.
+        now: The time of the event being handled. The engine sets it.
+        has_verdicts: Whether members are admitted and convicted for the whole cluster, which monitors do.
+        checksum: The XOR of the checksums of all members.
+    """
+
+    def __init__(self, local: Member, now: Now, *, has_verdicts: bool) -> None:
+        self.local = local
+        self.now = now
+        self.has_verdicts = has_verdicts
+        self.checksum = 0
+        self._members: dict[str, Member] = {}
+        self._buckets: defaultdict[int, dict[Member, None]] = defaultdict(dict)
+        self._bucket_checksums = [0] * BUCKETS_MAX
+        self._wall_offset = now.wall - now.monotonic
+        self._events: list[MembershipEvent] = []
+        self._changed_verdicts: dict[Member, None] = {}
+
+    def __len__(self) -> int:
+        """Return the number of known endpoints."""
+        return len(self._members)
+
+    def __contains__(self, endpoint: object) -> bool:
+        """Return True if the endpoint is known."""
+        return endpoint in self._members
+
+    def __iter__(self) -> Iterator[Member]:
+        """Iterate over all members, including the local node."""
+        return iter(self._members.values())
+
+    def get(self, endpoint: str, generation: int | None = None) -> Member | None:
+        """Return the member at ``endpoint``, or None if there is none or it is not in the given ``generation``."""
+        member = self._members.get(endpoint)
+        if member is None or generation not in (None, member.generation):
+            return None
+        return member
+
+    def get_view(self, member: Member) -> EndpointView:
+        """Return an immutable snapshot of a member as of now."""
+        return member.build_view()
+
+    # -- plausibility ------------------------------------------------------------------------------------------------
+
+    @property
+    def generation_max(self) -> float:
+        """The highest acceptable generation. A clock that jumps back does not make valid input invalid."""
+        self._wall_offset = max(self._wall_offset, self.now.wall - self.now.monotonic)
+        return self.now.monotonic + self._wall_offset + GENERATION_AHEAD_SECONDS_MAX
+
+    def is_plausible(self, generation: int, interval_ms: int, heartbeat: int) -> bool:
+        """Return True if a generation can have reached ``heartbeat``. Even the highest one has a day left to count."""
+        return heartbeat * interval_ms <= (self.generation_max + GENERATION_AHEAD_SECONDS_MAX - generation) * 1000
+
+    # -- changes -----------------------------------------------------------------------------------------------------
+
+    def add(self, member: Member) -> None:
+        """Add a member whose endpoint is not in the table."""
+        member.address_hash = xxh3_128_intdigest(member.endpoint.encode())
+        self._members[member.endpoint] = member
+        self._buckets[member.address_hash % BUCKETS_MAX][member] = None
+        self._update_checksum(member)
+
+    def remove(self, member: Member) -> None:
+        """Remove a member."""
+        del self._members[member.endpoint]
+        del self._buckets[member.address_hash % BUCKETS_MAX][member]
+        self._changed_verdicts.pop(member, None)
+        self._set_checksum(member, 0)
+
+    def set_heartbeat(self, member: Member, heartbeat: int) -> None:
+        """Set the heartbeat of a member."""
+        member.heartbeat = heartbeat
+        if self.has_verdicts and not member.is_admitted:
+            self._update_checksum(member)
+
+    def set_verdict(self, member: Member, verdict: int, convicted_seconds: int = 0) -> None:
+        """Set the verdict on a member, and record it for :meth:`drain_verdicts`."""
+        member.verdict = verdict
+        member.convicted_seconds = max(member.convicted_seconds, convicted_seconds)
+        self._changed_verdicts[member] = None
+        self._update_checksum(member)
+
+    def set_values(self, member: Member, values: dict[str, VersionedValue], version: int, gc_version: int) -> None:
+        """Replace the values of a member, which must be complete up to ``version``."""
+        old_status = member.get(ApplicationState.STATUS)
+        member.values, member.states_version, member.gc_version = values, version, gc_version
+        status = member.get(ApplicationState.STATUS)
+        if status != old_status:
+            member.status = parse_status(status)
+            member.expire_ms = parse_expiry_ms(status or "", self.now.wall) if member.is_gone else math.inf
+        member.values_checksum = 0 if member.is_gone else _hash_values(values)
+        self._update_checksum(member)
+
+    def emit(self, event: MembershipEvent) -> None:
+        """Record an event for :meth:`drain_events`."""
+        self._events.append(event)
+
+    def drain_events(self) -> list[MembershipEvent]:
+        """Return the events since the last call, in order."""
+        events, self._events = self._events, []
+        return events
+
+    def drain_verdicts(self) -> list[Member]:
+        """Return the members whose verdicts were set since the last call."""
+        members, self._changed_verdicts = list(self._changed_verdicts), {}
+        return members
+
+    # -- checksums ---------------------------------------------------------------------------------------------------
+
+    def _update_checksum(self, member: Member) -> None:
+        if not member.generation:
+            return
+        _, generation, version, verdict, heartbeat, values_checksum = member.build_digest()
+        numbers = _DIGEST_NUMBERS.pack(
+            generation, version, verdict, heartbeat if self.has_verdicts else 0, values_checksum
+        )
+        self._set_checksum(member, xxh3_64_intdigest(numbers + member.endpoint.encode()))
+
+    def _set_checksum(self, member: Member, checksum: int) -> None:
+        change, member.checksum = member.checksum ^ checksum, checksum
+        self.checksum ^= change
+        self._bucket_checksums[member.address_hash % BUCKETS_MAX] ^= change
+
+    def get_bucket_checksums(self, count: int) -> tuple[int, ...]:
+        """Return the checksums of ``count`` buckets, which must be a power of two up to ``BUCKETS_MAX``."""
+        checksums = [0] * count
+        for index, checksum in enumerate(self._bucket_checksums):
+            checksums[index % count] ^= checksum
+        return tuple(checksums)
+
+    def list_gossiped(self, buckets: Buckets) -> list[Member]:
+        """Return the members in ``buckets`` whose generations are known."""
+        members: list[Member] = []
+        for index in buckets.indexes:
+            for finest_index in range(index, BUCKETS_MAX, buckets.total):
+                members += self._buckets.get(finest_index, ())
+        return [member for member in members if member.generation]
+
+
+def _hash_values(values: dict[str, VersionedValue]) -> int:
+    checksum = 0
+    for key, value in values.items():
+        if not value.deleted:
+            checksum ^= xxh32_intdigest(f"{key} {value.value}".encode())
+    return checksum

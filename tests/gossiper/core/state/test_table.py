@@ -1,0 +1,111 @@
+"""Tests for `EndpointTable` on its own. `test_exchange.py` checks its checksums after random changes."""
+
+from __future__ import annotations
+
+import math
+import struct
+
+import pytest
+from scripted_peers import list_peers
+from state_driver import GENERATION, LOCAL, START, A, B
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
+
+from gossiper.core.model.events import EndpointJoined
+from gossiper.core.model.member import Member
+from gossiper.core.model.messages import ALL_BUCKETS, Buckets, VersionedValue
+from gossiper.core.model.versions import Now
+from gossiper.core.state.table import EndpointTable
+
+DAY = 86_400
+
+
+def create_table(*, has_verdicts: bool = True) -> tuple[EndpointTable, Member]:
+    table = EndpointTable(Member(LOCAL, GENERATION, 1000, 0.0), START, has_verdicts=has_verdicts)
+    table.add(table.local)
+    return table, table.local
+
+
+def compute_checksum(version: int, verdict: int, heartbeat: int) -> int:
+    return xxh3_64_intdigest(struct.pack("<5Q", GENERATION, version, verdict, heartbeat, 0) + LOCAL.encode())
+
+
+def test_member_is_found_by_endpoint_and_generation() -> None:
+    table, member = create_table()
+    assert (len(table), list(table), LOCAL in table, A in table) == (1, [member], True, False)
+    assert table.get(LOCAL) is table.get(LOCAL, GENERATION) is member
+    assert table.get(A) is table.get(LOCAL, GENERATION + 1) is None
+
+
+@pytest.mark.parametrize(("has_verdicts", "covered_heartbeat"), [(True, 7), (False, 0)])
+def test_checksum_follows_each_change(has_verdicts: bool, covered_heartbeat: int) -> None:
+    table, member = create_table(has_verdicts=has_verdicts)
+    table.add(Member(B, 0, 0, 0.0))
+    table.set_heartbeat(member, 7)
+    assert table.checksum == compute_checksum(0, 0, covered_heartbeat)
+    table.set_values(member, {}, 5, 0)
+    assert table.checksum == compute_checksum(5, 0, covered_heartbeat)
+    table.set_verdict(member, 1)
+    assert table.get_bucket_checksums(1) == (compute_checksum(5, 1, 0),)
+    assert table.list_gossiped(ALL_BUCKETS) == [member]
+
+
+@pytest.mark.parametrize("count", [4, 256])
+def test_buckets_partition_the_members_by_the_hash_of_their_endpoints(count: int) -> None:
+    table, _ = create_table()
+    for peer in list_peers(40):
+        table.add(Member(peer, GENERATION, 1000, 0.0))
+    checksums = [0] * count
+    for member in table:
+        index = xxh3_128_intdigest(member.endpoint.encode()) % count
+        checksums[index] ^= member.checksum
+        assert member in table.list_gossiped(Buckets(count, (index,)))
+    assert table.get_bucket_checksums(count) == tuple(checksums)
+    assert len(table.list_gossiped(Buckets(count, tuple(range(count))))) == len(table)
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_removed_member_leaves_nothing_behind(has_changed: bool) -> None:
+    table, member = create_table()
+    if has_changed:
+        table.set_values(member, {"a": VersionedValue(2, "1")}, 2, 0)
+        table.set_verdict(member, 1)
+    table.remove(member)
+    assert list(table) == table.drain_verdicts() == table.list_gossiped(ALL_BUCKETS) == []
+    assert table.checksum == 0
+
+
+def test_events_and_verdicts_are_drained_once() -> None:
+    table, member = create_table()
+    event = EndpointJoined(LOCAL, table.get_view(member))
+    table.emit(event)
+    table.set_verdict(member, 1)
+    assert (table.drain_events(), table.drain_verdicts(), member.convicted_seconds) == ([event], [member], 0)
+    assert (table.drain_events(), table.drain_verdicts()) == ([], [])
+
+
+def test_readmission_keeps_the_time_of_the_conviction() -> None:
+    table, member = create_table()
+    table.set_verdict(member, 2, 50)
+    table.set_verdict(member, 3)
+    assert member.convicted_seconds == 50
+
+
+@pytest.mark.parametrize(
+    ("status", "remaining_ms"), [("NORMAL", math.inf), (f"LEFT,{START.wall_ms + 5}", 5), ("LEFT", 3 * DAY * 1000)]
+)
+def test_repeated_status_does_not_postpone_the_expiry(status: str, remaining_ms: float) -> None:
+    table, member = create_table()
+    for version in (1, 2):
+        table.set_values(member, {"STATUS": VersionedValue(version, status)}, version, 0)
+        assert member.expire_ms == START.wall_ms + remaining_ms
+        table.now = Now(START.monotonic + 1, START.wall + 1)
+
+
+@pytest.mark.parametrize("step_seconds", [-500, 500])
+def test_plausibility_follows_the_wall_clock_only_forward(step_seconds: int) -> None:
+    table, _ = create_table()
+    table.now = Now(START.monotonic, START.wall + step_seconds)
+    generation = int(START.wall) + DAY + max(0, step_seconds)
+    assert table.generation_max == generation
+    assert table.is_plausible(generation, 500, 2 * DAY)
+    assert not table.is_plausible(generation, 500, 2 * DAY + 1)
