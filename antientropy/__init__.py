@@ -18,14 +18,11 @@ from importlib import import_module
 
 TYPE_CHECKING = False  # Avoids importing typing, which takes longer to load than this package.
 if TYPE_CHECKING:
-    from antientropy.cluster.handoff import HandoffStatus
-    from antientropy.cluster.node import ShardedNode
-    from antientropy.cluster.shared_map import AsyncSharedMap, MapChange, SharedMap
     from antientropy.config import RepairConfig
     from antientropy.core.hashing import token_of
     from antientropy.core.modes import RepairMode
+    from antientropy.core.repair_schedule import SchedulerSettings
     from antientropy.core.rows import Row
-    from antientropy.core.schedule import SchedulerSettings
     from antientropy.core.tokens import TokenRange
     from antientropy.errors import (
         AntiEntropyError,
@@ -39,11 +36,14 @@ if TYPE_CHECKING:
         StoreFullError,
     )
     from antientropy.limits import VALUE_BYTES_MAX
+    from antientropy.map.shared_map import AsyncSharedMap, MapChange, SharedMap
     from antientropy.repair.admin import RepairAdmin
+    from antientropy.repair.auto_repair import RepairScheduler
     from antientropy.repair.membership import FixedMembership, Membership, ReplicatedRange, SelectedRange
     from antientropy.repair.models import RepairOptions, RepairState, RepairStatistics, RepairUpdate
-    from antientropy.repair.scheduler import RepairScheduler
     from antientropy.repair.service import RepairService
+    from antientropy.sharded.handoff import HandoffStatus
+    from antientropy.sharded.node import ShardedNode
     from antientropy.stores.base import RowHeader, RowReader, RowStore, StoreTransaction, check_row
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
@@ -96,20 +96,20 @@ __all__ = [
 
 #: The exported names by module. Any name that is not listed here is an exception in ``antientropy.errors``.
 _NAMES_BY_MODULE = {
-    ".cluster.handoff": "HandoffStatus",
-    ".cluster.node": "ShardedNode",
-    ".cluster.shared_map": "AsyncSharedMap MapChange SharedMap",
+    ".sharded.handoff": "HandoffStatus",
+    ".sharded.node": "ShardedNode",
+    ".map.shared_map": "AsyncSharedMap MapChange SharedMap",
     ".config": "RepairConfig",
     ".core.hashing": "token_of",
     ".core.modes": "RepairMode",
     ".core.rows": "Row",
-    ".core.schedule": "SchedulerSettings",
+    ".core.repair_schedule": "SchedulerSettings",
     ".core.tokens": "TokenRange",
     ".limits": "VALUE_BYTES_MAX",
     ".repair.admin": "RepairAdmin",
     ".repair.membership": "FixedMembership Membership ReplicatedRange SelectedRange",
     ".repair.models": "RepairOptions RepairState RepairStatistics RepairUpdate",
-    ".repair.scheduler": "RepairScheduler",
+    ".repair.auto_repair": "RepairScheduler",
     ".repair.service": "RepairService",
     ".stores.base": "RowHeader RowReader RowStore StoreTransaction check_row",
     ".stores.lmdb": "LmdbRowStore",

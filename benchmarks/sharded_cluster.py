@@ -13,10 +13,10 @@ from random import Random
 from typing import Any, Final
 
 from antientropy import LmdbRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
-from antientropy.cluster.ring import DIGEST_KEY
 from antientropy.core.rows import RowBatch
-from antientropy.core.versions import version_at
 from antientropy.repair.rpc.transport import GrpcPeerTransport
+from antientropy.sharded.core.versions import version_at
+from antientropy.sharded.ring import DIGEST_KEY
 from benchmarks.rows import build_row
 from gossiper import AsyncGossiper, GossipConfig
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from antientropy.core.placement import assign_owners
+from antientropy.sharded.core.placement import assign_owners
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.sharded_balance import generate_members
 from benchmarks.sharded_cluster import REPLICATION_FACTOR, Cluster

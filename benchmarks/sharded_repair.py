@@ -18,7 +18,7 @@ from random import Random
 from typing import Final
 
 from antientropy import RepairState
-from antientropy.core.versions import version_at
+from antientropy.sharded.core.versions import version_at
 from benchmarks.common import Json, create_parser, format_table, log_progress, print_result
 from benchmarks.rows import build_row
 from benchmarks.sharded_cluster import Cluster

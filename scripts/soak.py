@@ -45,7 +45,7 @@ def main() -> int:
     call_count = str(options.seeds * CALLS_PER_SEED)
     commands = [
         [*pytest, *property_test_files],
-        [*pytest, "--timeout=0", "tests/peerkit/test_fuzz_listeners.py"],
+        [*pytest, "--timeout=0", "tests/peerkit/rpc/test_fuzz_listeners.py"],
         [sys.executable, "-m", "tests.simulation.schedules", "--first", str(options.first), "--seeds", schedule_count],
         [*simulation, "--count", str(options.seeds)],
         *(

@@ -112,6 +112,10 @@ def node_range(level: int, index: int) -> TokenRange:
     return TokenRange(index << shift, ((index + 1) << shift) - 1)
 
 
+#: The token range of each bucket.
+BUCKET_RANGES: Final = tuple(node_range(BUCKET_LEVEL, bucket) for bucket in range(BUCKETS))
+
+
 def node_span(token_range: TokenRange, level: int) -> tuple[int, int]:
     """Return the first and last tree nodes at `level` that overlap the range."""
     shift = TOKEN_BITS - LEVEL_BITS * level

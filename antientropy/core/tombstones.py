@@ -57,7 +57,7 @@ from replicas whose repaired watermark is at least as high. None of those has a 
 confirmed watermark never decreases, so a lost confirmation or a restart only delays the purge. A new replica starts
 above every earlier purge, and falls only to the watermarks of the replicas whose rows it may receive.
 
-:mod:`antientropy.core.roster` extends this proof to partitions that change hands.
+:mod:`antientropy.sharded.core.roster` extends this proof to partitions that change hands.
 
 Limitations
 -----------

@@ -24,8 +24,8 @@ from antientropy.errors import (
     UnknownKeyspaceError,
 )
 from antientropy.limits import HISTORY_REPAIRS_MAX, KEYSPACE_BYTES_MAX, REPLICAS_MAX
+from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.models import RepairInfo, RepairOptions, RepairState
-from antientropy.repair.scheduler import RepairScheduler
 from antientropy.repair.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc

@@ -29,7 +29,7 @@ from peerkit.tls.settings import copy_security_settings
 
 if TYPE_CHECKING:
     from antientropy.config import RepairConfig
-    from antientropy.core.schedule import SchedulerSettings
+    from antientropy.core.repair_schedule import SchedulerSettings
     from gossiper import GossipConfig
 
 #: The default ports, which are the same as Cassandra's.
@@ -229,7 +229,7 @@ class KvStoreConfig:
     def _find_window_errors(self) -> list[str]:
         if self.repair_window is None:
             return []
-        from antientropy.core.schedule import Window
+        from antientropy.core.repair_schedule import Window
 
         try:
             Window.parse(self.repair_window)
@@ -295,7 +295,7 @@ class KvStoreConfig:
         Returns:
             The schedule, which is disabled if ``repair_period_seconds`` is 0.
         """
-        from antientropy.core.schedule import SchedulerSettings
+        from antientropy.core.repair_schedule import SchedulerSettings
 
         period_seconds = self.repair_period_seconds
         return SchedulerSettings(

@@ -1,7 +1,7 @@
 """Classifies failed gRPC calls. No other module interprets the text of gRPC's errors.
 
 A status code does not show whether a call was sent, or why a connection failed. Only the English details do, and any
-release of gRPC may reword them. ``tests/peerkit/test_failures.py`` therefore provokes each text that is matched here.
+release of gRPC may reword them. ``tests/peerkit/rpc/test_failures.py`` provokes each text that is matched here.
 Unknown text proves nothing: the call may have run, and the server may still be running.
 """
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from antientropy import MemoryRowStore, TokenRange
-from antientropy.core.quorum import View
+from antientropy.sharded.core.quorum import View
 from tests.simulation.network import SimulatedNetwork
 from tests.simulation.options import STORE_SECONDS, Options
 from tests.simulation.run import run_seed

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from antientropy.cluster.map_file import MapFile
-from antientropy.cluster.map_replicator import MapReplicator
 from antientropy.core.rows import Row
+from antientropy.map.file import MapFile
+from antientropy.map.replication import MapReplicator
 from tests.simulation.options import Options
 from tests.simulation.run import run_seed
 

@@ -33,7 +33,7 @@ from antientropy.repair.models import (
 from antientropy.repair.rpc.throttle import Throttle
 
 if TYPE_CHECKING:
-    from antientropy.repair.scheduler import RepairScheduler
+    from antientropy.repair.auto_repair import RepairScheduler
     from antientropy.repair.service import RepairService
 
 NOW = 1_767_323_045.0

@@ -27,10 +27,9 @@ from google.protobuf.message import Message
 
 from antientropy import limits
 from antientropy.core import tombstones
-from antientropy.core.placement import PARTITION_RANGES
 from antientropy.core.rows import RowBatch
 from antientropy.core.skipped_rows import SkippedRows
-from antientropy.core.tokens import BUCKETS, TokenRange, bucket_of
+from antientropy.core.tokens import BUCKET_RANGES, BUCKETS, TokenRange, bucket_of
 from antientropy.errors import (
     PeerError,
     PeerMessageError,
@@ -145,7 +144,7 @@ def _read_chunks(
 
     for partition in sorted(partitions):
         after_key = None
-        while page := store.read_batch(PARTITION_RANGES[partition], after_key, free_rows, free_bytes):
+        while page := store.read_batch(BUCKET_RANGES[partition], after_key, free_rows, free_bytes):
             pages.append(page)
             after_key, free_rows, free_bytes = page.keys[-1], free_rows - len(page), free_bytes - page.row_bytes
             if free_rows > 0 and free_bytes > 0:
@@ -276,7 +275,7 @@ def _apply_batch(store: RowStore, batch: RowBatch, purge_watermarks: tombstones.
 
 def _find_unshared(registry: SessionRegistry, keyspace: str, partitions: Collection[int], peer: str) -> list[int]:
     """Return the partitions that this node does not hold, or of which it does not know ``peer`` as a replica."""
-    return [part for part in sorted(partitions) if not registry.holds_range(keyspace, PARTITION_RANGES[part], peer)]
+    return [part for part in sorted(partitions) if not registry.holds_range(keyspace, BUCKET_RANGES[part], peer)]
 
 
 def _decode_counts(counts: Mapping[int, int], expected_partitions: Collection[int]) -> dict[int, int]:
@@ -290,7 +289,7 @@ async def _count_rows(registry: SessionRegistry, keyspace: str, partitions: Coll
     replica, ordered = registry.replicas[keyspace], sorted(partitions)
     while not await wait_briefly_for_index(replica):
         pass  # The build ends, or fails when the replica is closed.
-    _, roots = await registry.run_in_thread(replica.roots, [PARTITION_RANGES[partition] for partition in ordered])
+    _, roots = await registry.run_in_thread(replica.roots, [BUCKET_RANGES[partition] for partition in ordered])
     return {partition: root.count for partition, root in zip(ordered, roots, strict=True)}
 
 

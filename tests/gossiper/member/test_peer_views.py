@@ -95,7 +95,7 @@ async def test_connections_for_an_explanation_are_closed_again(cluster: Members)
     idle_count = count_connections()
     await a.explain(a.endpoint)
     assert count_connections() == 15 > idle_count + 1
-    await asyncio.sleep(3 * calls.CONNECTION_IDLE_SECONDS)
+    await asyncio.sleep(3 * outbound.CONNECTION_IDLE_SECONDS)
     assert count_connections() <= idle_count + 1  # Gossip occasionally calls a member that is not a neighbor.
 
 

@@ -23,9 +23,9 @@ from playwright.sync_api import expect
 from raw_channels import open_member_channel
 
 from antientropy import ClusterError, MemoryRowStore, SchedulerSettings, ShardedNode
-from antientropy.cluster.ring import Ring
-from antientropy.core.placement import partition_of
 from antientropy.errors import StoreFullError
+from antientropy.sharded.core.placement import partition_of
+from antientropy.sharded.ring import Ring
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 
@@ -164,7 +164,7 @@ async def test_status_shows_a_node_as_joining_before_the_roster_lists_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (node,) = await cluster.start(1, 1)
-    monkeypatch.setattr("antientropy.cluster.exchange._PEERS_PER_ROUND", 0)
+    monkeypatch.setattr("antientropy.sharded.exchange._PEERS_PER_ROUND", 0)
     endpoint = (await cluster.add(1)).gossiper.endpoint
     await wait_until(lambda: node.gossiper.is_alive(endpoint))
     states = {entry["endpoint"]: entry["state"] for entry in (await cluster.query(node, "status"))["nodes"]}

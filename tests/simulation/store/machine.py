@@ -11,10 +11,10 @@ from random import Random
 from typing import Any, Final
 
 from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
-from antientropy.cluster.codec import decode_roster
-from antientropy.cluster.ring import ROSTER_KEY
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.replica.indexed import Replica
+from antientropy.sharded.codec import decode_roster
+from antientropy.sharded.ring import ROSTER_KEY
 from antientropy.stores.base import RowHeader
 from antientropy.stores.memory import _Table
 from antientropy.testing import transport as repair_transport

@@ -14,10 +14,10 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from antientropy import RepairOptions, RepairState, SchedulerSettings, ShardedNode, limits
-from antientropy.cluster.reporter import INITIAL_VALUES
-from antientropy.core import placement
-from antientropy.core.placement import PARTITION_RANGES, PARTITIONS, Candidate, assign_owners, partition_of
 from antientropy.errors import AntiEntropyError
+from antientropy.sharded.core import placement
+from antientropy.sharded.core.placement import PARTITION_RANGES, PARTITIONS, Candidate, assign_owners, partition_of
+from antientropy.sharded.reporter import INITIAL_VALUES
 from gossiper import GossipError
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
@@ -89,9 +89,9 @@ class StoreWorld(World):
             # A stream that has lost a message stalls for this long, because the simulated network does not retransmit.
             patch.object(limits, "NO_PROGRESS_SECONDS_MAX", 30.0),
             # Otherwise the first scheduled repair would hide a replica that does not catch up.
-            patch("antientropy.core.schedule.INITIAL_DELAY_SECONDS", 3_600.0),
+            patch("antientropy.core.repair_schedule.INITIAL_DELAY_SECONDS", 3_600.0),
             patch.object(logging.Logger, "error", check_log),
-            patch("antientropy.core.roster.assign_owners", assign_blocks),
+            patch("antientropy.sharded.core.roster.assign_owners", assign_blocks),
             patch("antientropy.repair.service.Replica", SynchronousReplica),
         ):
             yield

@@ -1,0 +1,522 @@
+"""The public API of a shared map: ``AsyncSharedMap`` for asyncio and ``SharedMap`` for synchronous code.
+
+The map is a last-writer-wins register for each key (Shapiro et al., "A Comprehensive Study of Convergent and
+Commutative Replicated Data Types", 2011). Both classes delegate to :mod:`antientropy.map.replication`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import re
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
+from contextlib import suppress
+from heapq import nsmallest
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+from weakref import WeakSet
+
+from antientropy.errors import MapError
+from antientropy.map.file import MapFile
+from antientropy.map.replication import MapReplicator, build_gossip_key
+from antientropy.map.table import MutableValue
+from antientropy.repair.metrics import MAP_TEXTS
+from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
+from peerkit.logs import get_logger
+from peerkit.maps import SAVED_KEY_PREFIX
+from peerkit.metrics import Sample
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, is_called_by, run_to_completion
+
+logger = get_logger(__name__)
+
+#: A name is also that of a file.
+_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+#: The number of keys that an operator gets in one call. They fit even if JSON must escape every character.
+_LISTED_KEYS_MAX: Final = 300
+_MISSING: Final = object()
+_replicators: Final = WeakSet[MapReplicator]()
+
+
+def _stop_reads_after_fork() -> None:
+    """Prevent a forked child from reading copies that nothing updates."""
+    for replicator in _replicators:
+        replicator.is_serving = False
+
+
+os.register_at_fork(after_in_child=_stop_reads_after_fork)
+
+
+class MapChange(NamedTuple):
+    """The current state of a key that has changed.
+
+    Attributes:
+        key: The key.
+        value: Its value, or None if it has been deleted.
+        is_deleted: Whether it has been deleted.
+    """
+
+    key: str
+    value: Any
+    is_deleted: bool
+
+
+class _Watcher:
+    """The keys that have changed since one reader last checked. Each is listed once, which bounds the memory."""
+
+    def __init__(self) -> None:
+        self.keys: dict[str, None] = {}
+        self.is_changed = asyncio.Event()
+
+
+class _MapBase(Mapping[str, Any]):
+    """The reads, which are thread-safe and never wait, and the coroutines that both kinds of map use."""
+
+    def __init__(
+        self,
+        gossiper: AsyncGossiper | Gossiper,
+        name: str,
+        path: str | os.PathLike[str] | None,
+        clock: Callable[[], float],
+    ) -> None:
+        if not _NAME_PATTERN.fullmatch(name):
+            raise ValueError(f"invalid map name {name!r}: expected a letter or digit, then up to 63 of those or ._-")
+        self._name, self._clock = name, clock
+        self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
+        # After a restart of the whole cluster, no peer may create an empty map before this file has been opened. The
+        # map's start reports an unusable file, and publishes the key if the gossiper is already running.
+        with suppress(MapError, LifecycleError):
+            if self._path is not None and MapFile(self._path, gossiper.config.cluster_name).exists():
+                gossiper.add_metadata({build_gossip_key(SAVED_KEY_PREFIX, name): name})
+        self._replicator: MapReplicator | None = None
+        self._watchers = WeakSet[_Watcher]()
+        self._callbacks: list[Callable[[MapChange], object]] = []
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name}>"
+
+    def _get_replicator(self) -> MapReplicator:
+        replicator = self._replicator
+        if replicator is None or not replicator.is_serving:
+            raise NotRunningError(
+                f"the map {self._name!r} is not running in this process: it has stopped, or must be started after its "
+                "gossiper and after any fork"
+            )
+        return replicator
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._replicator is not None and self._replicator.is_serving
+
+    # --- reads ---
+
+    def __getitem__(self, key: str) -> Any:
+        value = self._get_replicator().table.values[key]
+        return value.copy() if type(value) is MutableValue else value
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._get_replicator().table.values
+
+    def __len__(self) -> int:
+        return len(self._get_replicator().table.values)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._get_replicator().table.values.copy())
+
+    def copy(self) -> dict[str, Any]:
+        """Read all entries. Unlike ``dict(map)``, this cannot fail because another member deletes a key meanwhile.
+
+        Returns:
+            A dictionary that later writes do not change.
+        """
+        values = self._get_replicator().table.values.copy()
+        return {key: value.copy() if type(value) is MutableValue else value for key, value in values.items()}
+
+    def items(self) -> ItemsView[str, Any]:
+        """List the entries.
+
+        Returns:
+            The items of a :meth:`copy`.
+        """
+        return self.copy().items()
+
+    def values(self) -> ValuesView[Any]:
+        """List the values.
+
+        Returns:
+            The values of a :meth:`copy`.
+        """
+        return self.copy().values()
+
+    # --- lifecycle and writes, on the map's event loop ---
+
+    async def _start(self, gossiper: AsyncGossiper, timeout_seconds: float) -> None:
+        if self._replicator is not None:
+            raise LifecycleError(f"the map {self._name!r} has already been started; create a new one")
+        replicator = self._replicator = MapReplicator(gossiper, self._name, self._path, self._clock, self._notify)
+        _replicators.add(replicator)
+        try:
+            await replicator.start(timeout_seconds)
+        except BaseException:
+            self._replicator = None  # The start may be repeated.
+            await run_to_completion(replicator.stop())
+            raise
+        replicator.add_handler("list", self._list_keys)
+        replicator.add_handler("get", self._get)
+        replicator.add_handler("set", self._set)
+        replicator.add_handler("delete", self._delete)
+        replicator.on_stop.callback(gossiper.metrics.add_source(self._collect_samples, MAP_TEXTS))
+
+    async def _stop(self) -> None:
+        if self._replicator is not None:
+            await self._replicator.stop()
+
+    async def _write(self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = ()) -> None:
+        await self._get_replicator().write(entries, deleted_keys)
+
+    async def _list_keys(self, after_key: str | None) -> list[str]:
+        return nsmallest(_LISTED_KEYS_MAX, (key for key in self if after_key is None or key > after_key))
+
+    async def _get(self, key: str) -> Any:
+        return self[key]
+
+    async def _set(self, key: str, value: Any) -> None:
+        await self._write({key: value})
+
+    async def _delete(self, key: str) -> None:
+        await self._write({}, [key])
+
+    def _collect_samples(self) -> Iterator[Sample]:
+        if self._replicator is not None:
+            table, labels = self._replicator.table, (("map", self._name),)
+            yield Sample("antientropy_map_entries", len(table.values), labels)
+            yield Sample("antientropy_map_keys", table.store.row_count, labels)
+            yield Sample("antientropy_map_bytes", table.store.stored_bytes, labels)
+
+    # --- changes ---
+
+    def _notify(self, keys: list[str]) -> None:
+        for watcher in self._watchers:
+            watcher.keys.update(dict.fromkeys(keys))
+            watcher.is_changed.set()
+
+    async def _wait_for_keys(self, watcher: _Watcher) -> list[str]:
+        """Return the keys that have changed, which at first are all keys, or an empty list once the map has stopped."""
+        if self._is_serving and watcher not in self._watchers:
+            self._watchers.add(watcher)
+            watcher.keys = dict.fromkeys(self)
+        while self._is_serving and not watcher.keys:
+            watcher.is_changed.clear()
+            await watcher.is_changed.wait()
+        keys, watcher.keys = watcher.keys, {}
+        return list(keys) if self._is_serving else []
+
+    def _read_changes(self, keys: Iterable[str]) -> Iterator[MapChange]:
+        for key in keys:
+            try:
+                value = self.get(key, _MISSING)
+            except NotRunningError:
+                return
+            is_deleted = value is _MISSING
+            yield MapChange(key, None if is_deleted else value, is_deleted)
+
+    def on_change(self, callback: Callable[[MapChange], object]) -> None:
+        """Call ``callback(change)`` for everything that ``changes`` would yield. This may precede the start.
+
+        Args:
+            callback: A function that receives the :class:`MapChange`. An exception is logged. ``SharedMap`` calls it
+                in a thread of its own. ``AsyncSharedMap`` calls it in a task, and also accepts a coroutine function.
+
+        Raises:
+            TypeError: ``callback`` is not a function of the right kind.
+        """
+        is_function: bool = callable(callback)
+        if not is_function or (isinstance(self, SharedMap) and is_async_callable(callback)):
+            raise TypeError(
+                f"callback must be a function, and can be async only for an AsyncSharedMap, got {callback!r}"
+            )
+        self._callbacks.append(callback)
+        if self._is_serving:
+            self._start_callbacks()
+
+    def _start_callbacks(self) -> None:
+        while self._callbacks:
+            self._start_callback(self._callbacks.pop(0))
+
+    @abstractmethod
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        """Start the task or the thread that passes every change to ``callback``."""
+
+
+class AsyncSharedMap(_MapBase):
+    """A mapping from strings to JSON values or bytes that all members of a cluster share, for asyncio applications.
+
+    Every member that opens the map holds all of it, so reads are local. They raise ``gossiper.NotRunningError`` unless
+    the map is running. A write is pushed to the live members, and the others catch up by Merkle repair. The map is
+    eventually consistent: a write wins over those that its member has seen, and the clocks order concurrent ones.
+
+    Args:
+        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
+            before the member starts, so that its peers know of the saved entries from the first moment.
+        name: The name of the map: at most 64 letters, digits and ``._-``.
+        path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
+            map exists only as long as some member has it open.
+        clock: A function that returns the current time in seconds since the epoch, for tests.
+
+    Raises:
+        TypeError: ``gossiper`` is not an ``AsyncGossiper``.
+        ValueError: ``name`` is invalid.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import AsyncSharedMap
+        >>> from gossiper import AsyncGossiper, GossipConfig
+        >>> async def main():
+        ...     async with AsyncGossiper(GossipConfig.local()) as member, AsyncSharedMap(member, "flags") as flags:
+        ...         await flags.set("dark mode", True)
+        ...         print(flags["dark mode"])
+        >>> asyncio.run(main())
+        True
+    """
+
+    def __init__(
+        self,
+        gossiper: AsyncGossiper,
+        name: str,
+        *,
+        path: str | os.PathLike[str] | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        if not isinstance(gossiper, AsyncGossiper):
+            raise TypeError(f"gossiper must be an AsyncGossiper, got {type(gossiper).__name__}; see also SharedMap")
+        super().__init__(gossiper, name, path, clock)
+        self._gossiper = gossiper
+        self._callback_tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def start(self, *, timeout_seconds: float = 30.0) -> None:
+        """Get the whole map from the file and from the other members. A start that has failed may be repeated.
+
+        Args:
+            timeout_seconds: The maximum time to wait for the other members, in seconds.
+
+        Raises:
+            MapError: A member that may have the map did not deliver it in time, or the file cannot be used.
+            LifecycleError: This map, or another one of the same name and gossiper, has already been started.
+            PublishError: The member's metadata has no room for the root of the map.
+            NotRunningError: The gossiper is not running.
+        """
+        await self._start(self._gossiper, timeout_seconds)
+        self._start_callbacks()
+
+    async def stop(self) -> None:
+        """Finish pushing this member's writes, and close the map. This is idempotent.
+
+        A callback that is still running after the member's ``shutdown_grace_seconds`` is cancelled.
+        """
+        await self._stop()
+        tasks = [task for task in self._callback_tasks if not is_called_by(task)]
+        await finish_or_cancel(tasks, self._gossiper.config.shutdown_grace_seconds, logger)
+
+    async def set(self, key: str, value: Any) -> None:
+        """Set one entry, as :meth:`update` does.
+
+        Args:
+            key: Any string of at most 500 bytes.
+            value: A JSON value or bytes, of at most 64 KiB.
+        """
+        await self._set(key, value)
+
+    async def delete(self, key: str) -> None:
+        """Delete an entry, even one that this member has not received yet. The errors are those of :meth:`update`.
+
+        Args:
+            key: The key of the entry.
+        """
+        await self._delete(key)
+
+    async def update(self, entries: Mapping[str, Any]) -> None:
+        """Write all ``entries`` or none. They are saved when this returns, but readers may see them one by one.
+
+        Args:
+            entries: The value of each key.
+
+        Raises:
+            TypeError: A key is not a string, or a value is neither JSON nor bytes.
+            ValueError: A value has an infinite number or NaN, or is nested too deeply.
+            MapError: A limit would be exceeded, or the file cannot be written.
+            NotRunningError: The map is not running.
+        """
+        await self._write(dict(entries))
+
+    async def changes(self) -> AsyncIterator[MapChange]:
+        """Watch the map until it stops. A slow reader skips to the latest value of a key, and may get it twice.
+
+        Yields:
+            The current entries, and then every change.
+
+        Raises:
+            NotRunningError: The map is not running.
+        """
+        self._get_replicator()
+        async for change in self._watch():
+            yield change
+
+    async def _watch(self) -> AsyncIterator[MapChange]:
+        watcher = _Watcher()
+        while keys := await self._wait_for_keys(watcher):
+            for change in self._read_changes(keys):
+                yield change
+
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        work = self._run_callback(callback)
+        self._callback_tasks.append(asyncio.create_task(work, name=f"callback of the map {self._name}"))
+
+    async def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
+        async for change in self._watch():
+            if (error := await call_in_task(callback, change)) is not None:
+                logger.error("a callback of the map %s failed", self._name, exc_info=error)
+
+
+class SharedMap(_MapBase, MutableMapping[str, Any]):
+    """A mapping from strings to JSON values or bytes that all members of a cluster share, for synchronous code.
+
+    It is a thread-safe ``MutableMapping`` with the guarantees and errors of :class:`AsyncSharedMap`. Methods that read
+    and then write, such as ``pop`` and ``setdefault``, are not atomic.
+
+    Args:
+        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
+            before the member starts, so that its peers know of the saved entries from the first moment.
+        name: The name of the map: at most 64 letters, digits and ``._-``.
+        path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
+            map exists only as long as some member has it open.
+        clock: A function that returns the current time in seconds since the epoch, for tests.
+
+    Raises:
+        TypeError: ``gossiper`` is not a ``Gossiper``.
+        ValueError: ``name`` is invalid.
+
+    Example:
+        >>> from antientropy import SharedMap
+        >>> from gossiper import GossipConfig, Gossiper
+        >>> with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags") as flags:
+        ...     flags["dark mode"] = True
+        ...     flags.copy()
+        {'dark mode': True}
+    """
+
+    def __init__(
+        self,
+        gossiper: Gossiper,
+        name: str,
+        *,
+        path: str | os.PathLike[str] | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        if not isinstance(gossiper, Gossiper):
+            raise TypeError(f"gossiper must be a Gossiper, got {type(gossiper).__name__}; see also AsyncSharedMap")
+        super().__init__(gossiper, name, path, clock)
+        self._gossiper = gossiper
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop_if_serving()
+
+    def start(self, *, timeout_seconds: float = 30.0) -> None:
+        """Get the whole map, as :meth:`AsyncSharedMap.start` does. The map is stopped at interpreter exit.
+
+        Args:
+            timeout_seconds: The maximum time to wait for the other members, in seconds.
+        """
+        self._gossiper.run_async(lambda member: self._start(member, timeout_seconds))
+        atexit.register(self._stop_if_serving)
+        self._get_replicator().on_stop.callback(atexit.unregister, self._stop_if_serving)
+        self._start_callbacks()
+
+    def stop(self) -> None:
+        """Finish pushing this member's writes, and close the map. This is idempotent."""
+        self._gossiper.run_async(lambda _: self._stop())
+
+    def _stop_if_serving(self) -> None:
+        if self._is_serving:  # A forked child must not stop the map of its parent.
+            self.stop()
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self.update({key: value})
+
+    def __delitem__(self, key: str) -> None:
+        self.pop(key)
+
+    def pop(self, key: str, default: Any = _MISSING) -> Any:
+        """Read and delete an entry. Unlike the inherited method, this tolerates a concurrent deletion.
+
+        Args:
+            key: The key of the entry.
+            default: The value to return if there is no such entry.
+
+        Returns:
+            The value of the entry, or ``default``.
+
+        Raises:
+            KeyError: There is no such entry, and no ``default``.
+        """
+        value = self.get(key, _MISSING)
+        if value is not _MISSING:
+            self._gossiper.run_async(lambda _: self._delete(key))
+            return value
+        if default is _MISSING:
+            raise KeyError(key)
+        return default
+
+    def update(self, entries: Any = (), /, **more_entries: Any) -> None:
+        """Write all entries or none, as :meth:`AsyncSharedMap.update` does.
+
+        Args:
+            entries: A mapping, or pairs of key and value.
+            **more_entries: Further entries.
+        """
+        all_entries = dict(entries, **more_entries)
+        self._gossiper.run_async(lambda _: self._write(all_entries))
+
+    def clear(self) -> None:
+        """Delete all entries that this member has, in one write."""
+        self._gossiper.run_async(lambda _: self._write({}, self))
+
+    def changes(self) -> Iterator[MapChange]:
+        """Watch the map until it stops. A slow reader skips to the latest value of a key, and may get it twice.
+
+        Returns:
+            An iterator that yields the current entries, and then blocks for every change.
+
+        Raises:
+            NotRunningError: The map is not running.
+        """
+        self._get_replicator()
+        return self._watch()
+
+    def _watch(self) -> Iterator[MapChange]:
+        watcher = _Watcher()
+        while keys := self._gossiper.run_async(lambda _: self._wait_for_keys(watcher)):
+            yield from self._read_changes(keys)
+
+    def _start_callback(self, callback: Callable[[MapChange], object]) -> None:
+        threading.Thread(target=self._run_callback, args=[callback], daemon=True).start()
+
+    def _run_callback(self, callback: Callable[[MapChange], object]) -> None:
+        for change in self._watch():
+            try:
+                callback(change)
+            except BaseException:
+                logger.exception("a callback of the map %s failed", self._name)

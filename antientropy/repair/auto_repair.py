@@ -1,0 +1,272 @@
+"""The scheduler that periodically repairs a node's primary ranges, using :mod:`antientropy.core.repair_schedule`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from typing import Final
+
+from antientropy.core.repair_schedule import RangeState, RepairSchedule, SchedulerSettings
+from antientropy.errors import AntiEntropyError
+from antientropy.repair.models import RangeSummary, RepairOptions, RepairState, ScheduledRange, ScheduleStatus
+from antientropy.repair.service import RepairService
+from peerkit.logs import get_logger
+from peerkit.metrics import Sample
+
+logger = get_logger(__name__)
+
+#: The timeout for refreshing the schedule. If a store is too busy to respond in time, the last known status is used.
+REFRESH_TIMEOUT_SECONDS: Final = 2.0
+#: The time after which a scheduled repair is canceled, so that one that hangs does not block the others. The next
+#: repair continues with the rows that still differ.
+SCHEDULED_REPAIR_SECONDS_MAX: Final = 3 * 3600.0
+
+
+class RepairScheduler:
+    """Repairs each primary range of this node once per period.
+
+    Start and stop the scheduler on the event loop of the service. Start it after the service, and stop it before the
+    service.
+
+    The time of each range's last repair comes from the histories of all replicas. A restart therefore loses only the
+    failure counts, and a range that another node has just repaired is not repaired again. A range is skipped while one
+    of its replicas is down, because its repair could not complete. :meth:`status` reports such ranges. A range
+    whose only replica is this node is repaired too, because its tombstones can be purged only after a repair.
+
+    Args:
+        service: The service that runs the repairs.
+        settings: The repair period and time windows. If None, every range is repaired once an hour.
+
+    Example:
+        >>> import asyncio
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairScheduler, RepairService, SchedulerSettings
+        >>> async def main():
+        ...     membership = FixedMembership("127.0.0.1:7100", [])
+        ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
+        ...         settings = SchedulerSettings(period_seconds=86_400, windows=("22:00-06:00",))
+        ...         scheduler = RepairScheduler(service, settings)
+        ...         await scheduler.start()
+        ...         print(scheduler.is_running, scheduler.status().windows)
+        ...         await scheduler.stop()
+        >>> asyncio.run(main())
+        True ('22:00-06:00',)
+    """
+
+    def __init__(self, service: RepairService, settings: SchedulerSettings | None = None) -> None:
+        self._service = service
+        self._settings = SchedulerSettings() if settings is None else settings
+        self._membership = service.membership
+        self._metrics = service.metrics
+        self._clock = service.clock
+        self._schedule = RepairSchedule(self._settings, self._clock())
+        self._task: asyncio.Task[None] | None = None
+        self._active_ranges: list[RangeState] = []
+        self._repair_id = ""
+        self._is_paused = False
+        self._wakeup_event = asyncio.Event()
+        self._unregister_gauges: Callable[[], None] = lambda: None
+
+    @property
+    def is_running(self) -> bool:
+        """True if the scheduler has been started and not yet stopped."""
+        return self._task is not None
+
+    @property
+    def is_active(self) -> bool:
+        """True if the scheduler is running and has not been paused."""
+        return self.is_running and not self._is_paused
+
+    async def start(self) -> None:
+        """Start scheduling repairs. This does nothing if the scheduler is already running or is disabled."""
+        if self._task is not None or not self._settings.enabled:
+            return
+        self._schedule = RepairSchedule(self._settings, self._clock(), self._service.random.random())
+        self._unregister_gauges = self._metrics.add_source(self._collect_gauges)
+        self._task = asyncio.create_task(self._run(), name="antientropy scheduler")
+
+    async def stop(self) -> None:
+        """Stop the scheduler and cancel any running repair. This is idempotent, and the scheduler can be restarted."""
+        task, self._task = self._task, None
+        if task is not None:
+            self._unregister_gauges()
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def pause(self) -> None:
+        """Suspend scheduling until :meth:`resume` is called or the node restarts. A running repair continues."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """Resume after :meth:`pause`, and start any repairs that are due."""
+        self._is_paused = False
+        self._wakeup_event.set()
+
+    async def refresh(self) -> None:
+        """Reload the repair histories, so that :meth:`status` reflects repairs that finished since the last check."""
+        if not self.is_running:
+            return
+        try:
+            async with asyncio.timeout(REFRESH_TIMEOUT_SECONDS):
+                await self._update_schedule()
+        except Exception as error:  # noqa: BLE001 - the main loop hits the same error and reports it
+            logger.debug("failed to refresh the repair schedule, so its last known status is reported: %r", error)
+
+    def status(self) -> ScheduleStatus:
+        """Return the status of the schedule.
+
+        Returns:
+            The status as of the last periodic check or :meth:`refresh`, with the ranges ordered by due time.
+        """
+        now = self._clock()
+        utc_offset_seconds = _get_local_utc_offset(now)
+        active_keys = {(state.keyspace, state.token_range) for state in self._active_ranges}
+        ranges = [
+            ScheduledRange(
+                keyspace=state.keyspace,
+                token_range=state.token_range,
+                repaired_at=state.repaired_at,
+                due_at=self._schedule.due_at(state, utc_offset_seconds),
+                repair_id=self._repair_id if (state.keyspace, state.token_range) in active_keys else "",
+                stalled=self._schedule.is_stalled(state, now),
+                failures=state.failures,
+                last_error=state.last_error,
+                waits_for=state.dead_replicas,
+            )
+            for state in self._schedule.ranges
+        ]
+        return ScheduleStatus(
+            paused=self._is_paused,
+            period_seconds=self._settings.period_seconds,
+            windows=self._settings.windows,
+            in_window=self._schedule.is_in_window(now, utc_offset_seconds),
+            ranges=tuple(sorted(ranges, key=lambda entry: (entry.due_at, entry.keyspace, entry.token_range))),
+            stopped=not self.is_running,
+        )
+
+    def annotate(self, summaries: Sequence[RangeSummary]) -> list[RangeSummary]:
+        """Add scheduling information to range summaries.
+
+        A range whose primary replica is another node has no due time. It is reported as stalled if its last repair is
+        older than this node's repair period.
+
+        Args:
+            summaries: The result of :meth:`RepairService.summarize`.
+
+        Returns:
+            Copies of the summaries with ``due_at`` and ``stalled`` filled in.
+        """
+        now = self._clock()
+        utc_offset_seconds = _get_local_utc_offset(now)
+        states = {(entry.keyspace, entry.token_range): entry for entry in self._schedule.ranges}
+        annotated_summaries = []
+        for summary in summaries:
+            primary_range = states.get((summary.keyspace, summary.token_range))
+            if primary_range is not None:
+                due_at, is_stalled = (
+                    self._schedule.due_at(primary_range, utc_offset_seconds),
+                    self._schedule.is_stalled(primary_range, now),
+                )
+                annotated_summaries.append(replace(summary, due_at=due_at, stalled=is_stalled))
+                continue
+            age_seconds = 0.0 if summary.repaired_at is None else now - summary.repaired_at
+            annotated_summaries.append(
+                replace(summary, stalled=self.is_running and age_seconds > self._settings.period_seconds)
+            )
+        return annotated_summaries
+
+    # --- main loop ---
+
+    async def _run(self) -> None:
+        while True:
+            self._wakeup_event.clear()
+            try:
+                await self._update_schedule()
+                while not self._is_paused:
+                    now = self._clock()
+                    due_ranges = self._schedule.get_due_ranges(now, _get_local_utc_offset(now))
+                    if not due_ranges:
+                        break
+                    await self._repair(due_ranges)
+            except AntiEntropyError as error:
+                logger.warning("failed to update the repair schedule: %s", error)
+            except Exception:  # A bug here or in the application's Membership must not stop scheduled repairs for good.
+                logger.exception("unexpected error in the repair scheduler; retrying at the next check")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._schedule.check_interval_seconds):
+                    await self._wakeup_event.wait()
+
+    async def _update_schedule(self) -> None:
+        local_endpoint = self._membership.local_endpoint
+        states = []
+        for keyspace in self._service.keyspaces:
+            summaries = await self._service.summarize(keyspace, ask_peers=True)
+            repair_times = {summary.token_range: summary.repaired_at for summary in summaries}
+            states += [
+                RangeState(
+                    keyspace,
+                    local_range.token_range,
+                    frozenset(local_range.replicas),
+                    repair_times.get(local_range.token_range),
+                    dead_replicas=tuple(
+                        peer
+                        for peer in local_range.replicas
+                        if peer != local_endpoint and not self._membership.is_alive(peer)
+                    ),
+                )
+                for local_range in self._membership.ranges(keyspace)
+                if local_range.primary == local_endpoint
+            ]
+        self._schedule.observe(states, self._clock())
+
+    async def _repair(self, due_ranges: list[RangeState]) -> None:
+        """Repair the due ranges together, so that adjacent ranges with the same replicas share one round trip."""
+        self._active_ranges, started_at, outcome = due_ranges, self._clock(), "failed"
+        options = RepairOptions(token_ranges=tuple(sorted(state.token_range for state in due_ranges)))
+        reason = "the repair ended without a result"
+        try:
+            async with asyncio.timeout(SCHEDULED_REPAIR_SECONDS_MAX):
+                async with aclosing(self._service.repair(due_ranges[0].keyspace, options)) as updates:
+                    async for update in updates:
+                        self._repair_id = update.repair_id
+                        reason = update.message or reason
+                        outcome = update.state.value if update.is_last else outcome
+        except TimeoutError:
+            reason = f"the repair took longer than {SCHEDULED_REPAIR_SECONDS_MAX:g} s"
+        except AntiEntropyError as error:
+            reason = str(error)
+        finally:
+            self._active_ranges, self._repair_id = [], ""
+        self._metrics.increment("antientropy_scheduled_repairs_total", outcome=outcome)
+        if outcome != RepairState.COMPLETED.value:
+            logger.warning("scheduled repair of keyspace %s did not complete: %s", due_ranges[0].keyspace, reason)
+        await self._update_schedule()
+        # Even after a failure, the ranges that were repaired are now in the history. Only the others have failed.
+        attempted_ranges = {state.token_range for state in due_ranges}
+        for state in self._schedule.ranges:
+            was_repaired = state.repaired_at is not None and state.repaired_at >= started_at
+            if state.keyspace == due_ranges[0].keyspace and state.token_range in attempted_ranges and not was_repaired:
+                self._schedule.record_failure(state, self._clock(), reason)
+
+    # --- metrics ---
+
+    def _collect_gauges(self) -> Iterable[Sample]:
+        now = self._clock()
+        for keyspace in sorted({state.keyspace for state in self._schedule.ranges}):
+            ranges = [state for state in self._schedule.ranges if state.keyspace == keyspace]
+            stalled_count = sum(self._schedule.is_stalled(state, now) for state in ranges)
+            labels = (("keyspace", keyspace),)
+            yield Sample("antientropy_ranges", len(ranges), labels)
+            yield Sample("antientropy_ranges_stalled", stalled_count, labels)
+            yield Sample("antientropy_ranges_waiting", sum(bool(state.dead_replicas) for state in ranges), labels)
+            yield Sample(
+                "antientropy_unrepaired_seconds_max",
+                max(now - state.period_start for state in ranges),
+                labels,
+            )
+
+
+def _get_local_utc_offset(now: float) -> float:
+    return float(time.localtime(now).tm_gmtoff)

@@ -1,0 +1,92 @@
+"""Assigns the owners of each partition, as a pure function of the members and the replication factor.
+
+The token space is divided into 256 fixed partitions. They coincide with the buckets for which the index, the sketches
+and the watermarks are kept, so comparing a partition reads no rows. Riak and Garage use fixed partitions too.
+
+1. Each partition ranks the members by a hash of both (rendezvous hashing; Thaler and Ravishankar, 1998).
+2. It takes members in that order, but uses a rack again only when every other rack has been used as often or has no
+   members left. A member that joins or leaves therefore changes at most one owner of each partition.
+3. A member that got more than ``LOAD_FACTOR`` times the average of its rack passes its lowest-ranked partitions on to
+   other members of that rack (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from antientropy.core.hashing import token_of
+from antientropy.core.tokens import BUCKET_RANGES, BUCKET_SHIFT, BUCKETS
+
+PARTITIONS: Final = BUCKETS
+#: The token range of each partition.
+PARTITION_RANGES: Final = BUCKET_RANGES
+#: The most that a member owns, relative to the average of its rack. A lower bound would move more partitions between
+#: members that have not changed.
+LOAD_FACTOR: Final = 1.25
+
+
+class Candidate(NamedTuple):
+    """A member that may own partitions."""
+
+    host_id: str
+    placement_key: str
+    """The key that ranks the member. A replacement has the key of its predecessor, and so gets the same partitions."""
+    rack: tuple[str, str]
+    """The data center and the rack."""
+
+
+def partition_of(key: bytes) -> int:
+    """Return the partition of a key.
+
+    Args:
+        key: The key of a row.
+
+    Returns:
+        A number from 0 to 255, which is the top 8 bits of the key's token.
+    """
+    return token_of(key) >> BUCKET_SHIFT
+
+
+# The members change rarely, but each change of a partition's state makes a new roster that asks for the owners again.
+@lru_cache(maxsize=16)
+def assign_owners(candidates: frozenset[Candidate], replication_factor: int) -> tuple[tuple[str, ...], ...]:
+    """Return the host IDs of the owners of each partition, with the primary first.
+
+    A partition has ``replication_factor`` owners, or all candidates if there are fewer.
+    """
+    scores = [
+        {member: token_of(f"{member.placement_key}/{partition}".encode()) for member in sorted(candidates)}
+        for partition in range(PARTITIONS)
+    ]
+    rankings = [sorted(score, key=score.__getitem__) for score in scores]
+    owners = [_spread_over_racks(ranking, replication_factor) for ranking in rankings]
+    racks: dict[tuple[str, str], list[Candidate]] = defaultdict(list)
+    for member in sorted(candidates):
+        racks[member.rack].append(member)
+    loads = Counter(member for partition_owners in owners for member in partition_owners)
+    for rack, members in racks.items():
+        average = sum(loads[member] for member in members) / len(members)
+        load_max = max(math.ceil(average), math.floor(LOAD_FACTOR * average))
+        for member in [member for member in members if loads[member] > load_max]:
+            owned = [partition for partition in range(PARTITIONS) if member in owners[partition]]
+            for partition in sorted(owned, key=lambda partition: -scores[partition][member]):
+                others = (other for other in rankings[partition] if other.rack == rack and loads[other] < load_max)
+                successor = next((other for other in others if other not in owners[partition]), None)
+                if successor is not None and loads[member] > load_max:
+                    owners[partition][owners[partition].index(member)] = successor
+                    loads.update({member: -1, successor: 1})
+    return tuple(tuple(member.host_id for member in partition_owners) for partition_owners in owners)
+
+
+def _spread_over_racks(ranking: Sequence[Candidate], count: int) -> list[Candidate]:
+    """Return the first ``count`` members of ``ranking``, taking each rack's first member before any rack's second."""
+    rack_counts: Counter[tuple[str, str]] = Counter()
+    position_in_rack = {}
+    for member in ranking:
+        position_in_rack[member] = rack_counts[member.rack]
+        rack_counts[member.rack] += 1
+    return sorted(ranking, key=position_in_rack.__getitem__)[:count]
