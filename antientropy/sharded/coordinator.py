@@ -1,4 +1,4 @@
-"""Runs the reads and writes of a node's clients against the replicas, by the rules of :mod:`antientropy.sharded.core.quorum`.
+"""Runs the reads and writes of a node's clients against the replicas, by the rules of ``core.quorum``.
 
 Requests are batched twice. Those whose partitions have the same view share their phases, so a partition that has no
 quorum delays no other. The operations of all phases for one replica then share a call (:mod:`.links`).

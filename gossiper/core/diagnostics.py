@@ -113,7 +113,7 @@ class Diagnostics:
         """Return a warning if ``events`` show that two long-running clusters have merged."""
         joined_views = [event.new for event in events if isinstance(event, EndpointJoined)]
         settled_views = [view for view in joined_views if _is_settled(view) and view.status not in GONE_STATUSES]
-        if not settled_views or not _is_settled(self._state.table.get_view(self._state.table.local)):
+        if not settled_views or not _is_settled(self._state.table.local.build_view()):
             return []
         text = (
             f"{settled_views[0].endpoint} joined after running for {_uptime_seconds(settled_views[0]):.0f} s: "

@@ -48,11 +48,7 @@ from peerkit.rpc.channels import (
     new_server,
     stop_server,
 )
-from peerkit.rpc.failures import (
-    Cause,
-    classify_failure,
-    format_connect_failure,
-)
+from peerkit.rpc.failures import Cause, classify_failure, format_connect_failure
 from peerkit.tls.credentials import Tls
 from peerkit.tls.identity import NODE
 

@@ -19,11 +19,7 @@ from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
 from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
 from gossiper_tools.nodetool.render import to_single_line
 from peerkit.rpc.blocking_channel import open_blocking_channel
-from peerkit.rpc.failures import (
-    Cause,
-    classify_failure,
-    describe_connection_error,
-)
+from peerkit.rpc.failures import Cause, classify_failure, describe_connection_error
 from peerkit.rpc.unix_socket import is_listening, socket_path
 from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials

@@ -24,9 +24,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.failures import (
-    TOO_MANY_CALLS,
-)
+from peerkit.rpc.failures import TOO_MANY_CALLS
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.identity import OPERATOR
 

@@ -23,10 +23,7 @@ from typing import Any, Self, cast
 import grpc
 
 from peerkit.rpc.channels import format_target, get_connect_seconds, should_retry
-from peerkit.rpc.failures import (
-    classify_failure,
-    format_connect_failure,
-)
+from peerkit.rpc.failures import classify_failure, format_connect_failure
 from peerkit.tls.credentials import Tls
 from peerkit.tls.preflight import Pin, PreflightError, pin_without_preflight, verify_server
 

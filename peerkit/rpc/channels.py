@@ -32,12 +32,7 @@ from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
 from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
-from peerkit.rpc.failures import (
-    Cause,
-    Failure,
-    classify_failure,
-    format_connect_failure,
-)
+from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
 from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.errors import TlsError

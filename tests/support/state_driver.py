@@ -87,7 +87,7 @@ class StateDriver:
         return member
 
     def view(self, endpoint: str = A) -> EndpointView:
-        return self.table.get_view(self.member(endpoint))
+        return self.member(endpoint).build_view()
 
     def export(self, endpoint: str = A) -> EndpointState:
         """Return the full state that this node would send to a peer, including tombstones."""

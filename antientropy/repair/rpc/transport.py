@@ -25,10 +25,7 @@ from google.protobuf.message import Message
 from antientropy.errors import AntiEntropyError
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import Channels
-from peerkit.rpc.failures import (
-    Cause,
-    classify_failure,
-)
+from peerkit.rpc.failures import Cause, classify_failure
 from peerkit.tasks import shield_quietly
 from peerkit.tls.credentials import Tls
 

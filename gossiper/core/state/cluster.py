@@ -318,7 +318,7 @@ class ClusterState:
         """Add a new generation from ``state``, which may be a delta, in place of ``old_member``."""
         old = None
         if old_member is not None:
-            old = self.table.get_view(old_member) if old_member.generation else None
+            old = old_member.build_view() if old_member.generation else None
             self._drop(old_member, -math.inf)
         member = Member(state.endpoint, state.generation, state.interval_ms, self.now.monotonic, state.heartbeat)
         self._add(member)
@@ -329,7 +329,7 @@ class ClusterState:
         if not member.is_stopped:
             self.peers.record_heartbeat(member, sender)
             self.on_heartbeat(member)
-        self._notify_generation(old, self.table.get_view(member))
+        self._notify_generation(old, member.build_view())
         self._notify_departure(member, old)
         self.hosts.resolve(member)
 
@@ -363,9 +363,9 @@ class ClusterState:
         self, member: Member, values: dict[str, VersionedValue], version: int, gc_version: int
     ) -> EndpointView:
         """Replace the values of a member, emit ``StateChanged`` if any differs, and return the previous view."""
-        old = self.table.get_view(member)
+        old = member.build_view()
         self.table.set_values(member, values, version, gc_version)
-        new = self.table.get_view(member)
+        new = member.build_view()
         before, after = old._versioned, new._versioned  # noqa: SLF001 - a value that is published again has changed
         keys = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
         if keys:
@@ -388,7 +388,7 @@ class ClusterState:
         """Emit an event if the member has left or was removed since the view ``old`` was taken."""
         if not member.is_gone or (old is not None and old.status in GONE_STATUSES):
             return
-        new = self.table.get_view(member)
+        new = member.build_view()
         removed_by = new.get(ApplicationState.REMOVED_BY)
         if removed_by is None:
             self.table.emit(EndpointLeft(new.endpoint, old or new, new))
@@ -462,7 +462,7 @@ class ClusterState:
         self._forget(member, "silent", self.now.monotonic + QUARANTINE_INTERVALS * interval_seconds)
 
     def _forget(self, member: Member, reason: str, quarantined_until: float) -> None:
-        old = self.table.get_view(member)
+        old = member.build_view()
         self._drop(member, quarantined_until)
         if member.generation:
             self.table.emit(EndpointForgotten(old.endpoint, old, reason))

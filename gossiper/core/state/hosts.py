@@ -173,7 +173,7 @@ class HostIds:
                 self._replace(old, replacement)
 
     def _replace(self, old: Member, new: Member) -> None:
-        event = EndpointReplaced(new.endpoint, self._table.get_view(old), self._table.get_view(new))
+        event = EndpointReplaced(new.endpoint, old.build_view(), new.build_view())
         self._drop(old, FOREVER)
         self._table.emit(event)
 

@@ -163,12 +163,12 @@ class PeerLiveness:
             return
         old_liveness, was_alive = member.liveness, member.is_alive
         # Views are expensive, and only a member that is or becomes alive causes an event.
-        old = self._table.get_view(member) if was_alive or state is LivenessState.UP else None
+        old = member.build_view() if was_alive or state is LivenessState.UP else None
         self._set_state(member, state)
         if member.liveness is old_liveness:
             return
         if old is not None:
-            self._table.emit(_build_event(old, self._table.get_view(member), trigger, observers))
+            self._table.emit(_build_event(old, member.build_view(), trigger, observers))
         if not (was_alive and member.is_alive):
             self._on_change(member)
 

@@ -112,7 +112,7 @@ class LocalEndpoint:
 
     def values(self) -> dict[str, str | None]:
         """Return the published values, excluding deleted ones."""
-        view = self._state.table.get_view(self._state.table.local)
+        view = self._state.table.local.build_view()
         return dict(view.metadata)
 
     # -- generations -------------------------------------------------------------------------------------------------

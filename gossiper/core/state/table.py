@@ -23,7 +23,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest, xxh3_128_intdigest, xxh32_intdigest
 
 from gossiper.core.model.application_states import ApplicationState, parse_expiry_ms, parse_status
-from gossiper.core.model.events import EndpointView, MembershipEvent
+from gossiper.core.model.events import MembershipEvent
 from gossiper.core.model.member import Member
 from gossiper.core.model.messages import Buckets, VersionedValue
 from gossiper.core.model.versions import Now
@@ -72,10 +72,6 @@ class EndpointTable:
         if member is None or generation not in (None, member.generation):
             return None
         return member
-
-    def get_view(self, member: Member) -> EndpointView:
-        """Return an immutable snapshot of a member as of now."""
-        return member.build_view()
 
     # -- plausibility ------------------------------------------------------------------------------------------------
 

@@ -187,7 +187,7 @@ def test_forged_members_stay_unconfirmed_and_are_purged() -> None:
     send_rumour(cluster, A, *forged_states)
     cluster.run(30)
     for engine in cluster.engines.values():
-        views = [engine.state.table.get_view(member) for member in engine.state.table]
+        views = [member.build_view() for member in engine.state.table]
         assert {view.endpoint for view in views if view.confirmed} == {A, B, C}
         assert len(views) == 53
     cluster.run(310)

@@ -238,7 +238,7 @@ def test_shutdown_marks_down_immediately_and_is_fenced_by_generation() -> None:
     state.apply([owner.build_delta(0)], OWNER)
     state.peers.record_probe_reply(get_owner(state), 0)
     assert state.apply([announcement], OBSERVER) == 0, "an older generation's shutdown should be ignored"
-    assert state.table.get_view(get_owner(state)).alive
+    assert get_owner(state).build_view().alive
 
 
 def check_within_tick(member: Member) -> None:
@@ -300,11 +300,11 @@ def test_state_inconsistent_with_wall_clock_is_rejected(
 def test_views_are_immutable_snapshots() -> None:
     owner = Owner()
     state = make_observer_of_live_owner(owner)
-    before = state.table.get_view(get_owner(state))
+    before = get_owner(state).build_view()
     owner.publish({"a": "1", "STATUS": None})
     state.apply([owner.build_delta(0)], OWNER)
     assert before.status == "NORMAL"
     assert before.get("a") is None
-    assert state.table.get_view(get_owner(state)).status == "", "a tombstone should be hidden"
+    assert get_owner(state).build_view().status == "", "a tombstone should be hidden"
     with pytest.raises(TypeError):
-        state.table.get_view(get_owner(state)).metadata["a"] = "x"  # type: ignore[index]
+        get_owner(state).build_view().metadata["a"] = "x"  # type: ignore[index]

@@ -76,7 +76,7 @@ def test_removed_member_leaves_nothing_behind(has_changed: bool) -> None:
 
 def test_events_and_verdicts_are_drained_once() -> None:
     table, member = create_table()
-    event = EndpointJoined(LOCAL, table.get_view(member))
+    event = EndpointJoined(LOCAL, member.build_view())
     table.emit(event)
     table.set_verdict(member, 1)
     assert (table.drain_events(), table.drain_verdicts(), member.convicted_seconds) == ([event], [member], 0)
