@@ -58,6 +58,12 @@ class Failure:
     """Whether it is certain that no connection was established, so the request was never sent."""
 
 
+#: The starts of the texts which show that a server has rejected a call before its handler ran, by status code.
+_OVERLOAD_PREFIXES: Final = {
+    # This is REFUSED_STREAM, for which HTTP/2 guarantees that the server has not processed the request.
+    grpc.StatusCode.UNAVAILABLE: ("Stream removed (RST_STREAM (Received RST_STREAM with error code 7)",),
+    grpc.StatusCode.RESOURCE_EXHAUSTED: ("Concurrent RPC limit exceeded", TOO_MANY_CALLS),
+}
 #: The phrases that identify why no connection was established. In both tables, the first match wins.
 _CONNECT_PHRASES: Final = {
     "DNS resolution failed": Cause.UNRESOLVED,
@@ -70,17 +76,11 @@ _CONNECT_PHRASES: Final = {
 #: The phrases that identify all other failures, by status code.
 _CALL_PHRASES: Final = {
     grpc.StatusCode.UNAVAILABLE: {
-        # This is REFUSED_STREAM, for which HTTP/2 guarantees that the server has not processed the request.
-        "RST_STREAM with error code 7": Cause.OVERLOADED,
         "Socket closed": Cause.CLOSED,
         "Connection reset": Cause.CLOSED,
         "Stream removed": Cause.INTERRUPTED,
     },
-    grpc.StatusCode.RESOURCE_EXHAUSTED: {
-        "larger than max": Cause.TOO_LARGE,
-        "Concurrent RPC limit exceeded": Cause.OVERLOADED,
-        TOO_MANY_CALLS: Cause.OVERLOADED,
-    },
+    grpc.StatusCode.RESOURCE_EXHAUSTED: {"larger than max": Cause.TOO_LARGE},
     grpc.StatusCode.INTERNAL: {"Internal error from Core": Cause.STATUS_LOST},
 }
 _DESCRIPTIONS: Final = {
@@ -97,7 +97,9 @@ def classify_failure(code: grpc.StatusCode, details: str | None) -> Failure:
     """Return the cause of a failed call, and whether its request is known to be unsent."""
     text = details or ""
     is_unavailable = code is grpc.StatusCode.UNAVAILABLE
-    # Only the start of the text counts, because a handler that has run may quote the failure of a call of its own.
+    # Only the start of a text shows that a call has not run, because a handler may quote the failure of another call.
+    if text.startswith(_OVERLOAD_PREFIXES.get(code, ())):
+        return Failure(Cause.OVERLOADED)
     if is_unavailable and text.startswith("errors resolving"):
         return Failure(Cause.UNRESOLVED, is_unsent=True)
     is_unsent = is_unavailable and text.startswith(_CONNECT_FAILURE_PREFIX)

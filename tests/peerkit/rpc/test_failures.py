@@ -260,7 +260,15 @@ def test_unknown_reason_for_a_failed_connection_is_not_a_refusal() -> None:
 
 
 @pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, StatusCode.INTERNAL])
-@pytest.mark.parametrize("details", ["new wording", f"backend: {format_connect_failure('Connection refused')}"])
+@pytest.mark.parametrize(
+    "details",
+    [
+        "new wording",
+        f"backend: {format_connect_failure('Connection refused')}",
+        "backend: too many concurrent calls",
+        "backend: Received RST_STREAM with error code 7",
+    ],
+)
 async def test_every_caller_is_cautious_about_unknown_text(code: StatusCode, details: str) -> None:
     requests = []
 
