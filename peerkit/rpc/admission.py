@@ -264,7 +264,9 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
         async def iter_requests(context: Any) -> AsyncIterator[Any]:
             while (data := await context.read()) is not grpc.aio.EOF:
-                yield parse(data)
+                request = parse(data)
+                del data  # The bytes would stay in memory beside the message while the handler runs.
+                yield request
 
         async def run_handler(context: Any) -> Any:
             request = iter_requests(context) if method.request_streaming else await read_request(context)
