@@ -13,7 +13,7 @@ from gossiper.core.engine import MembershipEngine
 from gossiper.core.lifecycle.phases import Phase
 from gossiper.core.model.effects import Effect, Send
 from gossiper.core.model.member import Member
-from gossiper.core.model.messages import Rumour, ViewRequest
+from gossiper.core.model.messages import ViewRequest
 from gossiper.core.model.versions import Now
 
 
@@ -90,12 +90,12 @@ class CoreInterface:
         """Return the monotonic time until which a new member that nobody has reached gets the benefit of the doubt."""
         return self._peers.get_unjudged_until(member)
 
-    def ask(self, peer: str, subject: str) -> Effect:
+    def build_view_request(self, peer: str, subject: str) -> Effect:
         """Return the effect that asks ``peer`` whether the member at the endpoint ``subject`` is alive."""
         return Send(peer, ViewRequest(self._engine.state.sender, subject))
 
     def waive_probation(self, members: Iterable[Member]) -> None:
-        """Readmit ``members`` at their first reply, however often they were convicted. This replaces the last call."""
+        """Readmit ``members`` at their first reply, however often they were convicted. Earlier waivers end."""
         self._peers.probation_waivers = frozenset(members)
 
     # -- publishing ----------------------------------------------------------------------------------------------------
@@ -118,6 +118,10 @@ class CoreInterface:
         if changed_values and self._engine.local.can_publish:
             self._engine.local.publish_managed(changed_values)
         return self.local.states_version
+
+    def is_acknowledged(self, version: int) -> bool:
+        """Return True if a live peer is known to have the local values up to ``version``."""
+        return any(0 < version <= peer.acked_local_version for peer in self.live_peers)
 
     # -- contact with the cluster --------------------------------------------------------------------------------------
 
@@ -146,12 +150,4 @@ class CoreInterface:
         Returns:
             The additional messages.
         """
-        effects: list[Effect] = []
-        peers = list(self._engine.round_peers)
-        if peer is not None and peer not in peers:
-            peers.append(peer)
-            effects.append(self._engine.handlers.start_exchange(peer))
-        if pushes_state:
-            rumour = Rumour(self._engine.state.sender, (self.local.build_state(),))
-            effects += [Send(each, rumour) for each in peers]
-        return list(map(self._engine.handlers.address, effects))
+        return self._engine.extend_round(peer, pushes_state=pushes_state)

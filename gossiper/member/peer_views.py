@@ -55,7 +55,7 @@ async def _probe(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) 
         # Only a new connection attempt reports why the endpoint is unreachable.
         await runner.transport.disconnect(endpoint)
     try:
-        reply = await runner.calls.call(endpoint, request, timeout_seconds)
+        reply = await runner.outbound.call(endpoint, request, timeout_seconds)
     except TransportError as error:
         if error.reason == "refused" and error.retriable:
             return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
@@ -95,7 +95,7 @@ async def _ask_live_peers(runner: ProtocolRunner, endpoint: str, timeout_seconds
     async def ask_remaining_peers() -> None:
         for peer in remaining_peers:
             with suppress(TransportError):
-                reply = await runner.calls.call(peer, request, timeout_seconds)
+                reply = await runner.outbound.call(peer, request, timeout_seconds)
                 # The address may lead to another node by now, whose view must not be shown as this peer's.
                 if isinstance(reply, ViewReply) and reply.sender.endpoint == peer:
                     replies[peer] = reply

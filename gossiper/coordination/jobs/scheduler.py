@@ -401,8 +401,7 @@ class Scheduler:
         if self.records.highest.get(job.role) != run.record:  # Another leader has made this attempt, or a later one.
             job.run = None
             return []
-        peers = self._core.live_peers
-        is_acknowledged = not peers or any(0 < run.version <= peer.acked_local_version for peer in peers)
+        is_acknowledged = not self._core.live_peers or self._core.is_acknowledged(run.version)
         if not (is_acknowledged or self.timer.has_come(run.deadline)):
             return []
         # The wait may have been long enough for a pause or a partition.

@@ -133,7 +133,7 @@ class ExchangeSchedule:
             return []
         peers = []
         for seeds in self._rng.sample(hosts, min(len(hosts), SEARCHED_HOSTS_MAX)):
-            # The first process on a host takes the first port, and a shared map waits only briefly to be found.
+            # The first process on a host takes the first port, and may wait only briefly to be found.
             peers.append(seeds[0])
             start = self._round * SEARCHED_PORTS_PER_ROUND
             peers += [seeds[(start + offset) % len(seeds)] for offset in range(SEARCHED_PORTS_PER_ROUND)]
