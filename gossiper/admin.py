@@ -42,7 +42,7 @@ from peerkit.values import decode_value, encode_value
 logger = get_logger(__name__)
 
 NOT_READY_MESSAGE: Final = "node is not ready"
-GOSSIP_DISABLED_MESSAGE: Final = "gossip is disabled on this node; restart it"
+GOSSIP_ENDED_MESSAGE: Final = "gossip has ended on this node; restart it"
 DRAINED_MESSAGE: Final = "this node was drained and is no longer serving; restart it"
 LEFT_CLUSTER_MESSAGE: Final = (
     "this node has left the cluster; to bring it back, start it with rejoin or an empty data directory"
@@ -122,7 +122,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         except NotRunningError:
             if self._has_started():
-                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_disabled_gossip())
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self._describe_ended_gossip())
             await context.abort(grpc.StatusCode.UNAVAILABLE, NOT_READY_MESSAGE)
         except _NotFoundError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
@@ -347,15 +347,15 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def _require_gossip(self) -> None:
         if self._node.failure is not None or not self._node.info().gossip_active:
-            raise LifecycleError(self._describe_disabled_gossip())
+            raise LifecycleError(self._describe_ended_gossip())
 
-    def _describe_disabled_gossip(self) -> str:
-        """Return a message that explains why gossip is disabled and what to do."""
+    def _describe_ended_gossip(self) -> str:
+        """Return a message that explains why gossip has ended and what to do."""
         if self._node.failure is not None:
             return self._node.failure
         if self._get_local_view().status == Status.LEFT:
             return LEFT_CLUSTER_MESSAGE
-        return DRAINED_MESSAGE if self._is_drained else GOSSIP_DISABLED_MESSAGE
+        return DRAINED_MESSAGE if self._is_drained else GOSSIP_ENDED_MESSAGE
 
 
 def get_resident_memory_bytes() -> int:

@@ -13,8 +13,8 @@ from typing import Final
 
 from gossiper.core.model.messages import Liveness, Opinion
 
-#: The ``ProbeResult.reason`` for an endpoint that is reachable but has gossip disabled.
-GOSSIP_DISABLED_REASON: Final = "its gossip is disabled"
+#: The ``ProbeResult.reason`` for an endpoint that is reachable but has ended its gossip.
+GOSSIP_ENDED_REASON: Final = "its gossip has ended"
 
 
 class Reason(StrEnum):
@@ -36,8 +36,8 @@ class Reason(StrEnum):
     NEVER_ANSWERED = "never_answered"
     """DOWN: the endpoint went silent before it ever replied to a probe."""
     SHUT_DOWN = "shut_down"
-    GOSSIP_DISABLED = "gossip_off"
-    """DOWN: the process is running, but gossip is disabled on it, as after a drain."""
+    GOSSIP_ENDED = "gossip_off"
+    """DOWN: the process is running, but gossip has ended on it, as after a drain."""
     LEFT = "left"
     REMOVED = "removed"
     """An operator removed the endpoint by running a command on the node in ``removed_by``."""
@@ -124,8 +124,8 @@ class Explanation:
         liveness: The verdict, or None if the observer does not know the endpoint.
         reason: The reason for the verdict.
         since_seconds: The time since the verdict last changed.
-        gossip_disabled_seconds: The time since gossip was disabled on the observer, which froze its view, or None if
-            gossip is enabled.
+        gossip_ended_seconds: The time since gossip ended on the observer, which froze its view, or None if
+            gossip is running.
         generation: The endpoint's latest known generation, or 0 if it is unknown.
         heartbeat: The endpoint's latest known heartbeat, or 0 if it is unknown.
         status: The first field of the endpoint's STATUS, or an empty string if it is unknown.
@@ -161,7 +161,7 @@ class Explanation:
     liveness: Liveness | None
     reason: Reason
     since_seconds: float | None = None
-    gossip_disabled_seconds: float | None = None
+    gossip_ended_seconds: float | None = None
 
     generation: int = 0
     heartbeat: int = 0

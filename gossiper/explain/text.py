@@ -54,8 +54,8 @@ _VERDICT_BY_REASON: Final = {
         "Check that it is running and reachable at the address that it advertises.",
     ),
     Reason.SHUT_DOWN: ("is DOWN: it was shut down", "Start it again."),
-    Reason.GOSSIP_DISABLED: (
-        "is DOWN: it is running, but its gossip is disabled",
+    Reason.GOSSIP_ENDED: (
+        "is DOWN: it is running, but its gossip has ended",
         "It was drained or is stopping. Restart it.",
     ),
     Reason.LEFT: ("has LEFT the cluster permanently", _REJOIN_ADVICE),
@@ -108,7 +108,7 @@ def format_explanation(explanation: Explanation, width: int = WIDTH_MAX) -> str:
     verdict, advice = _get_verdict(explanation)
     sentences = [f"{explanation.endpoint} {verdict}. {advice}".rstrip()]
     # A node whose own view may be wrong must not advise the removal of a member that may be healthy.
-    has_current_view = explanation.gossip_disabled_seconds is None and not _is_isolated(explanation)
+    has_current_view = explanation.gossip_ended_seconds is None and not _is_isolated(explanation)
     if explanation.host_id and explanation.reason in _REMOVABLE_REASONS and has_current_view:
         sentences.append(f"To remove it permanently: nodetool removenode {_sanitize(explanation.host_id)}")
     lines = [line for sentence in sentences for line in textwrap.wrap(sentence, width, break_on_hyphens=False)]
@@ -137,13 +137,13 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
     if explanation.reason in {Reason.THIS_NODE, Reason.UNREACHABLE} and explanation.endpoint == explanation.observer:
         return _get_local_verdict(explanation)
     if (
-        explanation.gossip_disabled_seconds is not None
+        explanation.gossip_ended_seconds is not None
         and explanation.liveness
         and explanation.reason not in _GONE_REASONS
     ):
-        age_text = _format_age(explanation.gossip_disabled_seconds)
+        age_text = _format_age(explanation.gossip_ended_seconds)
         return (
-            f"was {_LIVENESS_LABELS[explanation.liveness]} {age_text}, when gossip was disabled on this node",
+            f"was {_LIVENESS_LABELS[explanation.liveness]} {age_text}, when gossip ended on this node",
             _RESTART_ADVICE,
         )
     match explanation.reason:
@@ -184,8 +184,8 @@ def _get_verdict(explanation: Explanation) -> tuple[str, str]:
 
 
 def _get_local_verdict(explanation: Explanation) -> tuple[str, str]:
-    if explanation.gossip_disabled_seconds is not None:
-        return "is this node. Its gossip is disabled, so other nodes see it as DOWN", _RESTART_ADVICE
+    if explanation.gossip_ended_seconds is not None:
+        return "is this node. Its gossip has ended, so other nodes see it as DOWN", _RESTART_ADVICE
     if explanation.reason is Reason.UNREACHABLE:
         return (
             (
@@ -314,7 +314,7 @@ def _build_summary_rows(explanation: Explanation) -> Iterator[tuple[str, str]]:
                 f"{format_duration(explanation.probation_seconds)} before it is marked UP"
             ),
         )
-    if explanation.gossip_disabled_seconds is None:
+    if explanation.gossip_ended_seconds is None:
         yield from _build_health_rows(explanation)
 
 
@@ -340,9 +340,9 @@ def _build_detail_rows(explanation: Explanation, width: int) -> Iterator[tuple[s
         delay_text = f", when it was {format_duration(delay_seconds)} old" if delay_seconds > _FRESH_SECONDS else ""
         source = "itself" if explanation.heartbeat_source == explanation.endpoint else explanation.heartbeat_source
         yield "Last heartbeat", f"{_format_age(received_age_seconds)} from {source}{delay_text}"
-    if explanation.level is not None and explanation.gossip_disabled_seconds is None:
+    if explanation.level is not None and explanation.gossip_ended_seconds is None:
         yield from _build_phi_rows(explanation, explanation.level, width)
-    if explanation.monitors and explanation.gossip_disabled_seconds is None:
+    if explanation.monitors and explanation.gossip_ended_seconds is None:
         agreement = (
             f"; {explanation.required_votes} must agree that it is DOWN" if len(explanation.monitors) > 1 else ""
         )

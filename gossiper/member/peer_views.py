@@ -13,7 +13,7 @@ from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper.core.model.messages import EchoReply, EchoRequest, Liveness, Opinion, ViewReply, ViewRequest
 from gossiper.errors import TransportError
 from gossiper.explain.collector import add_remote_results, explain, resolve_endpoint
-from gossiper.explain.explanation import GOSSIP_DISABLED_REASON, Explanation, ProbeResult
+from gossiper.explain.explanation import GOSSIP_ENDED_REASON, Explanation, ProbeResult
 from gossiper.limits import VIEW_REQUESTS_IN_FLIGHT_MAX
 from gossiper.member.runner import ProtocolRunner
 
@@ -58,7 +58,7 @@ async def _probe(runner: ProtocolRunner, endpoint: str, timeout_seconds: float) 
         reply = await runner.outbound.call(endpoint, request, timeout_seconds)
     except TransportError as error:
         if error.reason == "refused" and error.retriable:
-            return ProbeResult(succeeded=False, reason=GOSSIP_DISABLED_REASON)
+            return ProbeResult(succeeded=False, reason=GOSSIP_ENDED_REASON)
         return ProbeResult(succeeded=False, reason=f"{error.reason}: {str(error).rpartition(': ')[2]}")
     if isinstance(reply, EchoReply) and reply.sender.endpoint == endpoint:
         return ProbeResult(succeeded=True)

@@ -863,7 +863,7 @@ class Explanation(_message.Message):
     LIVENESS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     SINCE_SECONDS_FIELD_NUMBER: _builtins.int
-    GOSSIP_DISABLED_SECONDS_FIELD_NUMBER: _builtins.int
+    GOSSIP_ENDED_SECONDS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
@@ -892,7 +892,7 @@ class Explanation(_message.Message):
     liveness: Global___Liveness.ValueType
     reason: _builtins.str
     since_seconds: _builtins.float
-    gossip_disabled_seconds: _builtins.float
+    gossip_ended_seconds: _builtins.float
     generation: _builtins.int
     heartbeat: _builtins.int
     status: _builtins.str
@@ -934,7 +934,7 @@ class Explanation(_message.Message):
         liveness: Global___Liveness.ValueType = ...,
         reason: _builtins.str = ...,
         since_seconds: _builtins.float | None = ...,
-        gossip_disabled_seconds: _builtins.float | None = ...,
+        gossip_ended_seconds: _builtins.float | None = ...,
         generation: _builtins.int = ...,
         heartbeat: _builtins.int = ...,
         status: _builtins.str = ...,
@@ -958,12 +958,12 @@ class Explanation(_message.Message):
         conviction_count: _builtins.int = ...,
         probation_seconds: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "not_serving", b"not_serving", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "since_seconds", b"since_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gossip_ended_seconds", b"_gossip_ended_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "gossip_ended_seconds", b"gossip_ended_seconds", "health", b"health", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "not_serving", b"not_serving", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "since_seconds", b"since_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "changes", b"changes", "convicted_by", b"convicted_by", "conviction_count", b"conviction_count", "endpoint", b"endpoint", "generation", b"generation", "gossip_disabled_seconds", b"gossip_disabled_seconds", "health", b"health", "heartbeat", b"heartbeat", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "liveness", b"liveness", "monitors", b"monitors", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "probation_seconds", b"probation_seconds", "probe_history", b"probe_history", "reason", b"reason", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "required_votes", b"required_votes", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gossip_ended_seconds", b"_gossip_ended_seconds", "_health", b"_health", "_heartbeat_generated_age_seconds", b"_heartbeat_generated_age_seconds", "_heartbeat_received_age_seconds", b"_heartbeat_received_age_seconds", "_heartbeat_source", b"_heartbeat_source", "_host_id", b"_host_id", "_level", b"_level", "_live_probe", b"_live_probe", "_not_serving", b"_not_serving", "_removed_by", b"_removed_by", "_reply_age_seconds", b"_reply_age_seconds", "_since_seconds", b"_since_seconds", "changes", b"changes", "convicted_by", b"convicted_by", "conviction_count", b"conviction_count", "endpoint", b"endpoint", "generation", b"generation", "gossip_ended_seconds", b"gossip_ended_seconds", "health", b"health", "heartbeat", b"heartbeat", "heartbeat_generated_age_seconds", b"heartbeat_generated_age_seconds", "heartbeat_received_age_seconds", b"heartbeat_received_age_seconds", "heartbeat_source", b"heartbeat_source", "host_id", b"host_id", "level", b"level", "live_probe", b"live_probe", "liveness", b"liveness", "monitors", b"monitors", "not_serving", b"not_serving", "observer", b"observer", "opinions", b"opinions", "probation_seconds", b"probation_seconds", "probe_history", b"probe_history", "reason", b"reason", "removed_by", b"removed_by", "reply_age_seconds", b"reply_age_seconds", "required_votes", b"required_votes", "since_seconds", b"since_seconds", "status", b"status", "suspected_by", b"suspected_by", "time_seconds", b"time_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["gossip_disabled_seconds"]  # noqa: Y015
-    _WhichOneofArgType__gossip_disabled_seconds: _TypeAlias = _typing.Literal["_gossip_disabled_seconds", b"_gossip_disabled_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__gossip_ended_seconds: _TypeAlias = _typing.Literal["gossip_ended_seconds"]  # noqa: Y015
+    _WhichOneofArgType__gossip_ended_seconds: _TypeAlias = _typing.Literal["_gossip_ended_seconds", b"_gossip_ended_seconds"]  # noqa: Y015
     _WhichOneofReturnType__health: _TypeAlias = _typing.Literal["health"]  # noqa: Y015
     _WhichOneofArgType__health: _TypeAlias = _typing.Literal["_health", b"_health"]  # noqa: Y015
     _WhichOneofReturnType__heartbeat_generated_age_seconds: _TypeAlias = _typing.Literal["heartbeat_generated_age_seconds"]  # noqa: Y015
@@ -987,7 +987,7 @@ class Explanation(_message.Message):
     _WhichOneofReturnType__since_seconds: _TypeAlias = _typing.Literal["since_seconds"]  # noqa: Y015
     _WhichOneofArgType__since_seconds: _TypeAlias = _typing.Literal["_since_seconds", b"_since_seconds"]  # noqa: Y015
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__gossip_disabled_seconds) -> _WhichOneofReturnType__gossip_disabled_seconds | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gossip_ended_seconds) -> _WhichOneofReturnType__gossip_ended_seconds | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__health) -> _WhichOneofReturnType__health | None: ...
     @_typing.overload

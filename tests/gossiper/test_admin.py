@@ -138,7 +138,7 @@ def test_explanation_is_returned_as_text_and_as_fields() -> None:
             "convicted",
         )
         assert explanation.HasField("since_seconds")
-        assert not explanation.HasField("gossip_disabled_seconds")
+        assert not explanation.HasField("gossip_ended_seconds")
         assert len(explanation.level.silence_curve) >= 5
         assert [(opinion.peer, opinion.liveness) for opinion in explanation.opinions] == [
             (nodes[1].endpoint, pb.LIVENESS_DOWN)

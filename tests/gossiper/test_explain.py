@@ -442,15 +442,15 @@ def test_saved_and_unknown_endpoints_are_explained() -> None:
     assert unknown.liveness is None
 
 
-def test_local_node_is_explained_with_gossip_enabled_and_disabled() -> None:
+def test_local_node_is_explained_before_and_after_gossip_ends() -> None:
     cluster = make_settled_cluster()
     opinions = (Opinion(B, Liveness.ALIVE, 5, 7), Opinion(D, Liveness.DOWN, 5, 7))
     assert re.match(f"{A} is this node.*UP", get_verdict(explain_endpoint(cluster, A)))
     assert re.search("1 of 2 .*DOWN", get_verdict(replace(explain_endpoint(cluster, A), opinions=opinions)))
     cluster.dispatch(A, ShutdownRequested())
     cluster.run(10)
-    assert re.match(f"{A} is this node.*disabled", get_verdict(explain_endpoint(cluster, A)))
-    assert re.match(f"{C} was UP 10 s ago.*disabled", get_verdict(explain_endpoint(cluster)))
+    assert re.match(f"{A} is this node.*ended", get_verdict(explain_endpoint(cluster, A)))
+    assert re.match(f"{C} was UP 10 s ago.*ended", get_verdict(explain_endpoint(cluster)))
 
 
 # -- other nodes -------------------------------------------------------------------------------------------------------
@@ -517,16 +517,14 @@ def test_explain_probes_the_endpoint_and_queries_the_peers(
     run_virtual(scenario())
 
 
-def test_disabled_gossip_is_distinguished_from_a_shutdown(
-    run_virtual: RunVirtual, memory_cluster: MemoryCluster
-) -> None:
+def test_ended_gossip_is_distinguished_from_a_shutdown(run_virtual: RunVirtual, memory_cluster: MemoryCluster) -> None:
     async def scenario() -> None:
         first, second = [await memory_cluster.start_node(failure_detection="monitors") for _ in range(2)]
         await memory_cluster.converged()
         await end_gossip(second)
         await asyncio.sleep(16)
         explanation = await first.explain(second.endpoint)
-        assert explanation.reason is Reason.GOSSIP_DISABLED
+        assert explanation.reason is Reason.GOSSIP_ENDED
         assert "drained" in get_verdict(explanation)
 
     run_virtual(scenario())

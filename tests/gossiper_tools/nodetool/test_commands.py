@@ -434,7 +434,7 @@ async def test_why_json(run: Run) -> None:
         "convicted",
         1_700_000_000.123456,
     )
-    assert (content["since_seconds"], content["gossip_disabled_seconds"], content["host_id"]) == (0.0, None, None)
+    assert (content["since_seconds"], content["gossip_ended_seconds"], content["host_id"]) == (0.0, None, None)
     assert content["level"]["silence_curve"] == [0.0, 8.123456]
     assert content["summary"].startswith("10.0.0.2:7000 is DOWN: ")
     assert content["opinions"][0]["liveness"] is None
