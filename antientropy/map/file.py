@@ -84,6 +84,7 @@ class MapFile:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with TemporaryDirectory(dir=self._path.parent) as directory:
                 draft = Path(directory, self._path.name)
+                draft.touch(0o600)  # Other users must not read the rows. SQLite gives its journal the same mode.
                 with closing(sqlite3.connect(draft)) as connection, connection:
                     connection.executescript(_CREATE)
                     connection.execute("INSERT INTO cluster VALUES (?)", [self._cluster_name])

@@ -14,8 +14,9 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from antientropy import RequestError
+from antientropy import RequestError, SharedMap
 from antientropy.stores.lmdb import LmdbRowStore
+from gossiper import Gossiper
 from gossiper.cli.main import main as gossiper
 from gossiper_tools.kvstore import cli
 from gossiper_tools.kvstore.client import KeyValue
@@ -48,6 +49,14 @@ def test_private_keys_are_readable_only_by_their_owner(tmp_path: Path, monkeypat
 def test_new_store_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path / "rows"):
         assert stat.S_IMODE((tmp_path / "rows").stat().st_mode) == 0o700
+
+
+@pytest.mark.usefixtures("permissive_umask")
+def test_new_map_file_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
+    member = Gossiper("shop", listen="127.0.0.1:0", interval_seconds=0.05)
+    with member, SharedMap(member, "flags", path=tmp_path / "maps") as flags:
+        flags["password"] = "secret"
+    assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "maps").iterdir()} == {0o600}
 
 
 @pytest.mark.parametrize("arguments", ["get key", "get key --output json", "scan", "scan --output json"])
