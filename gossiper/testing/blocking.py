@@ -165,7 +165,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
         """Wait until each of the nodes considers all of them alive, and no others, and has their latest values.
 
         Args:
-            *gossipers: The nodes to check. The default is all running nodes that have gossip running.
+            *gossipers: The nodes to check. The default is all nodes that are still gossiping.
             timeout_seconds: The maximum time to wait, in seconds. The default is 60 intervals, and at least 20 seconds.
 
         Raises:

@@ -66,7 +66,7 @@ class ClusterBase(Generic[G]):
 
     @property
     def nodes(self) -> tuple[G, ...]:
-        """The running nodes that have gossip running, in the order in which they were started."""
+        """The nodes that are still gossiping, in the order in which they were started."""
         runners = [(node, node._runner) for node in tuple(self._nodes.values())]  # noqa: SLF001 - info() is slow
         return tuple(node for node, runner in runners if runner.running and not runner.engine.stopped)
 
@@ -113,7 +113,7 @@ class ClusterBase(Generic[G]):
         """Compare the nodes' views of the cluster.
 
         Args:
-            *gossipers: The nodes to compare. The default is all running nodes that have gossip running.
+            *gossipers: The nodes to compare. The default is all nodes that are still gossiping.
 
         Returns:
             A human-readable line for each difference. The list is empty if the nodes have converged.
@@ -428,7 +428,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         The nodes have converged when each one considers all of them alive, and no others, and has their latest values.
 
         Args:
-            *gossipers: The nodes to check. The default is all running nodes that have gossip running.
+            *gossipers: The nodes to check. The default is all nodes that are still gossiping.
             timeout_seconds: The maximum time to wait, in seconds. The default is 60 gossip intervals.
 
         Raises:
