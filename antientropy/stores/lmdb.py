@@ -207,6 +207,7 @@ class LmdbRowStore(RowStore):
                     sync=durable,
                     metasync=durable,
                     lock=True,
+                    mode=0o700,  # The directory may be open to others. lmdb drops the execute bit for files.
                 )
         except BaseException:
             self._owner_lock.release()

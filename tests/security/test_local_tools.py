@@ -49,6 +49,8 @@ def test_private_keys_are_readable_only_by_their_owner(tmp_path: Path, monkeypat
 def test_new_store_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     with LmdbRowStore(tmp_path / "rows"):
         assert stat.S_IMODE((tmp_path / "rows").stat().st_mode) == 0o700
+        # A directory that exists already, such as a mounted volume, may be open to others.
+        assert stat.S_IMODE((tmp_path / "rows" / "data.mdb").stat().st_mode) == 0o600
 
 
 @pytest.mark.usefixtures("permissive_umask")
