@@ -446,6 +446,7 @@ async def test_mismatch_fails_without_a_timeout_and_the_caller_logs_one_line(
     with pytest.raises(JoinError, match="secret") as error:
         await start(member.endpoint, **caller)
 
+    await wait_until(lambda: list_warnings(caplog, member.endpoint))
     (caller_line,) = list_warnings(caplog, member.endpoint)
     assert "secret" in caller_line
     assert "\n" not in caller_line + str(error.value)
