@@ -113,6 +113,8 @@ SCRUB_PERIOD_SECONDS: Final = 7 * 24 * 3600.0
 SKIPPED_ROWS_LISTED_MAX: Final = 10
 #: The maximum length of the reason why a row was skipped.
 SKIP_REASON_CHARACTERS_MAX: Final = 400
+#: The length of the reason for a failed scan, which may quote a key and an error of the application.
+SCAN_ERROR_CHARACTERS_MAX: Final = 1_000
 #: The maximum number of changes to its range that a snapshot can undo (33 MB). An updated row counts twice.
 SNAPSHOT_CHANGES_MAX: Final = 1_000_000
 #: The maximum number of repaired ranges that a node reports. This is ample, as a cluster has 256 partitions.

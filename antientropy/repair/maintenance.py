@@ -83,7 +83,9 @@ class Maintenance:
 
     async def start(self) -> None:
         """Reconcile the watermarks of each store with the local clock, and start the background tasks."""
-        for keyspace in self._replicas:
+        for keyspace, replica in self._replicas.items():
+            if replica.is_scanned:  # It has neither rows nor an index between repairs.
+                continue
             await self._run_and_log_errors("failed to initialize the watermarks", keyspace, self._reconcile_watermarks)
             self._start_task("open", self._run_and_log_errors("failed to build the index", keyspace, self._build_index))
             if self._config.scrub_period_seconds:

@@ -304,7 +304,8 @@ class ReplicaDescription:
 
     Attributes:
         keyspace: The name of the keyspace.
-        root: The root of the hash tree. ``root.count`` is the number of rows, including tombstones.
+        root: The root of the hash tree. ``root.count`` is the number of rows, including tombstones. For the store of a
+            ``Replicator``, which only repairs read, the digest is empty and the counts are 0.
         tombstone_count: The number of tombstones.
         stored_bytes: The size of the stored rows, as reported by the store.
         tree_depth: The depth of the hash tree.

@@ -7,6 +7,7 @@ the replicas of each range and whether they are alive.
 from __future__ import annotations
 
 import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+from antientropy.core.merkle import Root
 
 # isort: split
 
@@ -253,11 +254,13 @@ class RepairService:
         """
         replica = self._get_replica(keyspace)
         store = replica.store
-        await in_thread(self._maintenance_executor, replica.open)
-        root = await in_thread(self._executor, replica.root, TokenRange.full())
-        tombstone_count, stored_bytes = await in_thread(
-            self._executor, lambda: (store.tombstone_count, store.stored_bytes)
-        )
+        root, tombstone_count, stored_bytes, tree_depth = Root(b"", 0), 0, 0, 0
+        if not replica.is_scanned:
+            await in_thread(self._maintenance_executor, replica.open)
+            root = await in_thread(self._executor, replica.root, TokenRange.full())
+            tombstone_count, stored_bytes, tree_depth = await in_thread(
+                self._executor, lambda: (store.tombstone_count, store.stored_bytes, replica.tree_depth)
+            )
         ranges = self.membership.ranges(keyspace)
         token_counts: Counter[str] = Counter()
         for local_range in ranges:
@@ -270,7 +273,7 @@ class RepairService:
             root=root,
             tombstone_count=tombstone_count,
             stored_bytes=stored_bytes,
-            tree_depth=replica.tree_depth,
+            tree_depth=tree_depth,
             replicas=tuple(ratios),
             replication_factor=replica_counts.pop() if len(replica_counts) == 1 else 0,
             held_ratio=ratios.get(self.membership.local_endpoint, 0.0),

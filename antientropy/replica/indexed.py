@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import closing
 from types import TracebackType
-from typing import Final, TypeVar, TypeVarTuple
+from typing import ClassVar, Final, TypeVar, TypeVarTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +33,15 @@ from antientropy.core.merkle import HashTree, Root, choose_depth, is_too_shallow
 from antientropy.core.range_roots import LiveIndex, RootsQuery
 from antientropy.core.rows import Changes, RowDigests
 from antientropy.core.sketch import SketchBank
-from antientropy.core.tokens import BUCKET_LEVEL, LEVEL_BITS, TOKEN_MAX, TokenRange, clip_ranges, node_range
+from antientropy.core.tokens import (
+    BUCKET_LEVEL,
+    BUCKET_RANGES,
+    LEVEL_BITS,
+    TOKEN_MAX,
+    TokenRange,
+    clip_ranges,
+    node_range,
+)
 from antientropy.core.tombstones import find_expired, zero_versions
 from antientropy.errors import StoreClosedError, StoreError
 from antientropy.limits import PENDING_CHANGES_MAX
@@ -272,6 +280,9 @@ class Replica:
         build_progress: The completed fraction of the current or most recent index build, from 0 to 1.
     """
 
+    is_scanned: ClassVar[bool] = False
+    """True if the application writes the rows itself, so that each repair must scan them. They are never purged."""
+
     def __init__(self, store: RowStore, *, tree_depth: int | None = None, epoch: int | None = None) -> None:
         self.store: Final = store
         self._configured_depth = tree_depth
@@ -507,6 +518,23 @@ class Replica:
             raise
         finally:
             self._is_growing = False
+
+    def check_rows(self, count_rows: Callable[[int], None]) -> None:
+        """Check that the rows really are as the index describes them, which comparing replicas cannot show.
+
+        Args:
+            count_rows: A function that receives the number of rows read since its last call. It may raise an error.
+
+        Raises:
+            StoreError: A row does not match its digest, or the store cannot be read.
+        """
+        for token_range in BUCKET_RANGES:
+            with closing(self.store.read()) as reader:
+                count_rows(reader.scrub(token_range))
+
+    def to_application_key(self, key: bytes) -> bytes:
+        """Return a stored key as the application knows it, for reports."""
+        return key
 
     def verify_bucket(self, bucket: int) -> bool:
         """Check the index of one bucket against the digests in the store.

@@ -515,7 +515,7 @@ class RowStore(ABC):
             headers.extend(select(transaction))
             for header in headers:
                 transaction.delete(header)
-            return _list_changes([], headers)
+            return list_changes([], headers)
 
         with self._fair_lock.hold():
             self._change_rows(remove)
@@ -671,10 +671,11 @@ def _put_each(transaction: StoreTransaction, rows: Iterable[Row]) -> Changes:
             added.append(header)
             if previous is not None:
                 removed.append(previous)
-    return _list_changes(added, removed)
+    return list_changes(added, removed)
 
 
-def _list_changes(added: list[RowHeader], removed: list[RowHeader]) -> Changes:
+def list_changes(added: list[RowHeader], removed: list[RowHeader]) -> Changes:
+    """Return the changes that a store reports to its listener."""
     if not added and not removed:
         return Changes.from_added(RowDigests.empty())
     tokens, _, versions, digests = zip(*added, *removed, strict=True)

@@ -198,7 +198,7 @@ class DescribeReplicaResponse(_message.Message):
     """The number of rows in the hash tree, including tombstones."""
     tombstone_count: _builtins.int
     root_digest: _builtins.bytes
-    """The 16-byte XOR of the digests of all rows."""
+    """The 16-byte XOR of the digests of all rows. It is empty, and the counts are 0, if only repairs read the rows."""
     tree_depth: _builtins.int
     replication_factor: _builtins.int
     """The number of replicas of each range. It is 0 if this node holds no range, or if its ranges differ in that number."""
@@ -280,7 +280,7 @@ class RepairRequest(_message.Message):
     """Repair only the ranges for which this node is the primary replica."""
     mode: Global___RepairMode.ValueType
     full: _builtins.bool
-    """Make every participant rebuild its hash tree from its rows first."""
+    """Make every participant rebuild its hash tree first, and verify all of its rows last."""
     force: _builtins.bool
     """Skip replicas that are down and still report success. Such a repair does not count toward tombstone purging.
     It also includes stale replicas, which can resurrect deleted rows.

@@ -56,6 +56,59 @@ class Watermarks(_message.Message):
 Global___Watermarks: _TypeAlias = Watermarks  # noqa: Y015
 
 @_typing.final
+class ScanRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYSPACE_FIELD_NUMBER: _builtins.int
+    SCAN_FIELD_NUMBER: _builtins.int
+    IS_CHECK_FIELD_NUMBER: _builtins.int
+    keyspace: _builtins.str
+    scan: _builtins.int
+    """The ID of the scan. Repeating the request renews the scan's lease, without which its copy of the rows is deleted."""
+    is_check: _builtins.bool
+    """Whether to check that the store has the rows that the repair has assumed, instead of copying and indexing them."""
+    def __init__(
+        self,
+        *,
+        keyspace: _builtins.str = ...,
+        scan: _builtins.int = ...,
+        is_check: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_check", b"is_check", "keyspace", b"keyspace", "scan", b"scan"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScanRequest: _TypeAlias = ScanRequest  # noqa: Y015
+
+@_typing.final
+class ScanResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROWS_READ_FIELD_NUMBER: _builtins.int
+    IS_FINISHED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    rows_read: _builtins.int
+    is_finished: _builtins.bool
+    error: _builtins.str
+    """The reason why a finished scan has failed, or empty."""
+    def __init__(
+        self,
+        *,
+        rows_read: _builtins.int = ...,
+        is_finished: _builtins.bool = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_finished", b"is_finished", "rows_read", b"rows_read"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
+
+@_typing.final
 class ValidateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -34,6 +34,11 @@ class RepairPeerServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
+        self.Scan = channel.unary_unary(
+                '/antientropy.v1.RepairPeerService/Scan',
+                request_serializer=antientropy_dot_v1_dot_repair__pb2.ScanRequest.SerializeToString,
+                response_deserializer=antientropy_dot_v1_dot_repair__pb2.ScanResponse.FromString,
+                _registered_method=True)
         self.Validate = channel.unary_unary(
                 '/antientropy.v1.RepairPeerService/Validate',
                 request_serializer=antientropy_dot_v1_dot_repair__pb2.ValidateRequest.SerializeToString,
@@ -113,6 +118,14 @@ class RepairPeerServiceStub(object):
 
 class RepairPeerServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
+
+    def Scan(self, request, context):
+        """Starts to read all rows of a replica, or reports how far that has come. A repair of an application's own store
+        begins and ends with a scan, and a full repair of any store ends with one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Validate(self, request, context):
         """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip.
@@ -223,6 +236,11 @@ class RepairPeerServiceServicer(object):
 
 def add_RepairPeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Scan': grpc.unary_unary_rpc_method_handler(
+                    servicer.Scan,
+                    request_deserializer=antientropy_dot_v1_dot_repair__pb2.ScanRequest.FromString,
+                    response_serializer=antientropy_dot_v1_dot_repair__pb2.ScanResponse.SerializeToString,
+            ),
             'Validate': grpc.unary_unary_rpc_method_handler(
                     servicer.Validate,
                     request_deserializer=antientropy_dot_v1_dot_repair__pb2.ValidateRequest.FromString,
@@ -308,6 +326,33 @@ def add_RepairPeerServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class RepairPeerService(object):
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def Scan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/antientropy.v1.RepairPeerService/Scan',
+            antientropy_dot_v1_dot_repair__pb2.ScanRequest.SerializeToString,
+            antientropy_dot_v1_dot_repair__pb2.ScanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Validate(request,

@@ -40,6 +40,10 @@ class RepairPeerServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RepairPeerServiceAsyncStub: ...
+    Scan: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ScanRequest, _repair_pb2.ScanResponse]
+    """Starts to read all rows of a replica, or reports how far that has come. A repair of an application's own store
+    begins and ends with a scan, and a full repair of any store ends with one.
+    """
     Validate: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ValidateRequest, _repair_pb2.ValidateResponse]
     """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip."""
     Confirm: _grpc.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]
@@ -76,6 +80,10 @@ class RepairPeerServiceStub:
 @_typing.type_check_only
 class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    Scan: _aio.UnaryUnaryMultiCallable[_repair_pb2.ScanRequest, _repair_pb2.ScanResponse]  # type: ignore[assignment]
+    """Starts to read all rows of a replica, or reports how far that has come. A repair of an application's own store
+    begins and ends with a scan, and a full repair of any store ends with one.
+    """
     Validate: _aio.UnaryUnaryMultiCallable[_repair_pb2.ValidateRequest, _repair_pb2.ValidateResponse]  # type: ignore[assignment]
     """Starts a repair: raises the participant's write fence and compares the roots of all ranges in one round trip."""
     Confirm: _aio.UnaryUnaryMultiCallable[_repair_pb2.ConfirmRequest, _repair_pb2.ConfirmResponse]  # type: ignore[assignment]
@@ -110,6 +118,16 @@ class RepairPeerServiceAsyncStub(RepairPeerServiceStub):
     """Writes to a member of a sharded cluster, and returns once the rows are durable."""
 
 class RepairPeerServiceServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def Scan(
+        self,
+        request: _repair_pb2.ScanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repair_pb2.ScanResponse, _abc.Awaitable[_repair_pb2.ScanResponse]]:
+        """Starts to read all rows of a replica, or reports how far that has come. A repair of an application's own store
+        begins and ends with a scan, and a full repair of any store ends with one.
+        """
+
     @_abc_1.abstractmethod
     def Validate(
         self,

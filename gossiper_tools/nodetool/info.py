@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from gossiper_tools.nodetool.errors import NodetoolError
 from gossiper_tools.nodetool.members import Member, list_members
 from gossiper_tools.nodetool.options import Options, connect, node_command
 from gossiper_tools.nodetool.render import (
@@ -50,7 +51,7 @@ class ReplicaSummary:
     """The row counts and the repair status of the node's replica of one keyspace."""
 
     keyspace: str
-    row_count: int
+    row_count: int | None
     tombstone_count: int
     repaired_at: float | None
     """The Unix time of the oldest of the ranges' latest repairs, or None if any range is unrepaired."""
@@ -64,7 +65,7 @@ class ReplicaSummary:
         cls, replica: DescribeReplicaResponse, summaries: SummarizeRepairsResponse | None
     ) -> ReplicaSummary:
         """Create the summary from the node's responses. ``summaries`` is None if the repair history is unavailable."""
-        counts = (replica.keyspace, replica.row_count, replica.tombstone_count)
+        counts = (replica.keyspace, replica.row_count if replica.root_digest else None, replica.tombstone_count)
         if summaries is None:
             return cls(*counts, None, 0.0)
         ranges = [summary for summary in summaries.ranges if summary.keyspace == replica.keyspace]
@@ -82,6 +83,8 @@ class ReplicaSummary:
         unknown_text = f"(unknown while {names} cannot be reached)"
         unrepaired_text = unknown_text if self.unreachable_replicas else "(not fully repaired yet)"
         last_repair = unrepaired_text if self.repaired_at is None else format_age(self.repaired_at, self.now)
+        if self.row_count is None:  # Only repairs read the store of a Replicator.
+            return [format_field("Last repair", last_repair)]
         return [
             format_field("Rows", f"{self.row_count - self.tombstone_count:,}"),
             format_field("Tombstones", f"{self.tombstone_count:,}"),
@@ -91,8 +94,8 @@ class ReplicaSummary:
     def to_json(self) -> dict[str, object]:
         """Return the fields of the JSON output."""
         return {
-            "row_count": self.row_count - self.tombstone_count,
-            "tombstone_count": self.tombstone_count,
+            "row_count": None if self.row_count is None else self.row_count - self.tombstone_count,
+            "tombstone_count": None if self.row_count is None else self.tombstone_count,
             "repaired_at": format_rfc3339(self.repaired_at or 0),
         }
 
@@ -237,6 +240,8 @@ def replicas(options: Options, keyspace: str) -> None:
     """
     with connect(options) as node:
         replica = node.call_repair("DescribeReplica", keyspace=keyspace)
+    if not replica.root_digest:
+        raise NodetoolError("this keyspace has a root hash only during a repair; use 'nodetool repair --validate'")
     content = {
         **message_to_dict(replica),
         "live_row_count": replica.row_count - replica.tombstone_count,

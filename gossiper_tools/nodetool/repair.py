@@ -255,7 +255,7 @@ def _fetch_local_datacenter(node: NodeClient) -> str:
     help="Repair only with the replicas in this data center. Can be repeated.",
 )
 @click.option("-local", "--in-local-dc", "local", is_flag=True, help="Repair only within the node's data center.")
-@click.option("-full", "--full", is_flag=True, help="Rebuild the hashes of every replica first.")
+@click.option("-full", "--full", is_flag=True, help="Rebuild the hashes and verify the rows of every replica.")
 @click.option("-prv", "--preview", is_flag=True, help="Only show the rows, bytes and keys that would be streamed.")
 @click.option("-vd", "--validate", is_flag=True, help="Only report whether the replicas are in sync.")
 @click.option("-pl", "--pull", is_flag=True, help="Stream rows to this node only.")

@@ -16,7 +16,7 @@ from typing import Any, Concatenate, ParamSpec
 
 from antientropy import LmdbRowStore, RepairConfig, RequestError, SchedulerSettings, ShardedNode
 from antientropy.errors import Reason
-from antientropy.testing import transport as repair_transport
+from antientropy.repair.rpc import memory as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryNetwork, VirtualClock, run
 from gossiper.transport.memory import MemoryTransport

@@ -26,7 +26,7 @@ from antientropy import (
 )
 from antientropy.core.diff.locator import Locator
 from antientropy.core.modes import Strategy
-from antientropy.testing.transport import MemoryPeerTransport, serve
+from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from gossiper.testing import run
 from peerkit.rpc.channels import listen, new_server
 from peerkit.rpc.fake_network import MemoryNetwork

@@ -27,10 +27,10 @@ from antientropy.repair.participant.handlers import PeerService
 from antientropy.repair.participant.sessions import new_session_id
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient, ThrottleFunction
+from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from antientropy.repair.rpc.transport import METHODS, MethodKind
 from antientropy.replica.indexed import Replica
 from antientropy.stores.memory import MemoryRowStore
-from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.fake_network import Crossing, Fault, FaultKind, MemoryNetwork
 

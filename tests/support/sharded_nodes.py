@@ -15,9 +15,9 @@ from typing import Any, Concatenate, ParamSpec
 import pytest
 
 from antientropy import MemoryRowStore, RepairConfig, RequestError, Row, SchedulerSettings, ShardedNode
+from antientropy.repair.rpc import memory as repair_transport
 from antientropy.sharded.core.placement import partition_of
 from antientropy.sharded.core.roster import PartitionState, Roster, follow_placement
-from antientropy.testing import transport as repair_transport
 from gossiper import AsyncGossiper, GossipConfig
 from gossiper.testing import MemoryNetwork, VirtualClock, run
 from gossiper.transport.memory import MemoryTransport

@@ -27,7 +27,7 @@ from antientropy import (
 )
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.repair.coordinator.coordinator import RepairedCallback
-from antientropy.testing.transport import MemoryPeerTransport, serve
+from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from peerkit.rpc.fake_network import MemoryNetwork
 
 CONFIG = RepairConfig(

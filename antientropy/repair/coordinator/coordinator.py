@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Final
 
@@ -17,11 +18,12 @@ from antientropy import limits
 from antientropy.core.hashing import next_epoch
 from antientropy.core.modes import RepairMode
 from antientropy.core.tokens import TokenRange, subtract
-from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError
+from antientropy.errors import RangeLeasedError, StaleReplicaError, StoreCorruptError, StoreError
 from antientropy.repair.coordinator.batches import BatchClient, ValidatedRange
 from antientropy.repair.coordinator.context import RepairContext
 from antientropy.repair.coordinator.index_build import rebuild_index, wait_for_index
 from antientropy.repair.coordinator.progress import RepairProgress
+from antientropy.repair.coordinator.scans import ScanClient
 from antientropy.repair.coordinator.session import RepairSession, SessionResult
 from antientropy.repair.history import RepairedRange, RepairHistory
 from antientropy.repair.membership import SelectedRange, describe_ring_change
@@ -118,8 +120,10 @@ class RepairCoordinator:
         """
         try:
             async with asyncio.timeout(limits.REPAIR_SECONDS_MAX):
-                await self._prepare()
-                await self._repair_unequal_ranges(await self._validate())
+                with ExitStack() as cleanup:
+                    await self._prepare(cleanup)
+                    await self._repair_unequal_ranges(await self._validate())
+                    await self._check_rows()
             self.progress.finish(*self._summarize_outcome())
         except asyncio.CancelledError:
             message = f"Repair cancelled: {self.cancel_reason}" if self.cancel_reason else "Repair cancelled"
@@ -130,12 +134,12 @@ class RepairCoordinator:
                 RepairState.FAILED, f"Repair failed: it took longer than {limits.REPAIR_SECONDS_MAX:g} s; run it again"
             )
         except Exception as error:
-            self.progress.finish(RepairState.FAILED, f"Repair failed: {error}")
+            self.progress.finish(RepairState.FAILED, f"Repair failed on {self.context.local_endpoint}: {error}")
             raise
         finally:
             self._history.add_repair(self.info)
 
-    async def _prepare(self) -> None:
+    async def _prepare(self, cleanup: ExitStack) -> None:
         context = self.context
         replicas = context.participants
         scope = f", {len(context.ranges)} token ranges"
@@ -148,11 +152,38 @@ class RepairCoordinator:
         )
         for endpoint in self._down_peers:
             self.progress.report(f"{endpoint} is down and will be skipped in this repair")
+        if context.replica.is_scanned:
+            await self._scan(cleanup.enter_context(closing(ScanClient(context, self.progress, is_check=False))))
+            return
         await wait_for_index(context.replica, self.progress)
         if context.options.full:
             self.progress.report("Rebuilding the index on every replica with a new hash seed")
             epoch = await context.run_in_thread(lambda: context.replica.epoch)
             await rebuild_index(context.replica, next_epoch(epoch), self.progress)
+
+    async def _scan(self, client: ScanClient) -> None:
+        """Have each replica copy its rows, and exclude the peers that cannot."""
+        local_endpoint = self.context.local_endpoint
+        failures = await client.run(self.context.participants - {local_endpoint, *self._failed_peers})
+        if local_endpoint in failures:
+            raise StoreError(failures[local_endpoint].removeprefix("failed: "))
+        for endpoint, reason in failures.items():
+            self._exclude_peer(endpoint, reason)
+
+    async def _check_rows(self) -> None:
+        """Have each replica check its rows, because equal indexes do not prove that the stores are equal."""
+        context = self.context
+        if not (context.options.full or context.replica.is_scanned):
+            return
+        client = ScanClient(context, self.progress, is_check=True)
+        for endpoint, reason in (await client.run(self._participating_peers - self._failed_peers.keys())).items():
+            self._exclude_peer(endpoint, reason)
+
+    def _describe_ring_change(self, selection: SelectedRange) -> str:
+        # Without purges, a replica that joins or stops during a repair does not make the others' work invalid.
+        if self.context.replica.is_scanned:
+            return ""
+        return describe_ring_change(selection, self.context.keyspace, self.context.membership)
 
     async def _validate(self) -> list[ValidatedRange]:
         """Compare the roots of all ranges, confirm those that are equal, and return the others."""
@@ -234,7 +265,7 @@ class RepairCoordinator:
         """
         context, selection = self.context, result.selection
         # The session takes its lease before it first waits, so the range cannot be dropped after this check.
-        if reason := describe_ring_change(selection, context.keyspace, context.membership):
+        if reason := self._describe_ring_change(selection):
             self._record_fault(selection, reason)
             return
         peers = sorted(endpoint for endpoint in result.peers if endpoint not in self._failed_peers)
@@ -291,7 +322,7 @@ class RepairCoordinator:
         differences, self._unconfirmed = self._unconfirmed, {}
         results = []
         for result in sorted(differences, key=lambda result: result.selection.token_range):
-            if reason := describe_ring_change(result.selection, context.keyspace, context.membership):
+            if reason := self._describe_ring_change(result.selection):
                 self._record_fault(result.selection, reason)
             else:
                 results.append(result)
@@ -304,7 +335,7 @@ class RepairCoordinator:
                 differences=differences[result],
             )
             self._history.add_range(context.keyspace, entry)
-        synced = [part for part in self._synced if not describe_ring_change(part, context.keyspace, context.membership)]
+        synced = [part for part in self._synced if not self._describe_ring_change(part)]
         self._synced = []
         if synced and self.on_synced is not None:
             await self.on_synced(sorted(synced, key=lambda part: part.token_range))

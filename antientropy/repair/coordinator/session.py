@@ -134,7 +134,7 @@ class RepairSession:
         """The combined watermarks of all replicas, as of the last comparison."""
         self._stale_peers: dict[str, StaleReplicaError] = {}
         self._stalled_peers: set[str] = set()
-        self._skip_report = SkipReport(context.local_endpoint, self._state_machine)
+        self._skip_report = SkipReport(context, self._state_machine)
         self._root = EMPTY_ROOT
         self._epoch = 0
         self._compare_results: dict[str, CompareResult] = {}
@@ -155,7 +155,7 @@ class RepairSession:
         conflict = self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
         if conflict is not None:
             raise RangeLeasedError(
-                f"an overlapping range on this node is held by a repair that {conflict.owner} coordinates"
+                f"an overlapping range on this node is held by a repair that {conflict.owner or 'another node'} coordinates"
             )
         heartbeat_task = asyncio.create_task(self._renew_leases(), name="antientropy heartbeats")
         try:
@@ -453,7 +453,8 @@ class RepairSession:
             self._state_machine.restart()
             return False
         for flow, sums in sums_by_flow.items():
-            self._progress.add_preview(*flow, sums)
+            keys = tuple(map(context.replica.to_application_key, sums.first_keys))
+            self._progress.add_preview(*flow, replace(sums, first_keys=keys))
         return True
 
     # --- streaming ---

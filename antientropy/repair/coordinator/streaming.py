@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -48,8 +49,8 @@ class SkipReport:
         state_machine: The state machine of the session.
     """
 
-    def __init__(self, local_endpoint: str, state_machine: SessionStateMachine) -> None:
-        self._local_endpoint = local_endpoint
+    def __init__(self, context: RepairContext, state_machine: SessionStateMachine) -> None:
+        self._context = context
         self._state_machine = state_machine
         self._tokens_by_description: dict[str, int] = {}
 
@@ -58,9 +59,9 @@ class SkipReport:
         self._state_machine.record_skipped(client.endpoint if client else LOCAL, skipped.tokens, is_source=is_source)
         for row in skipped.listed:
             if len(self._tokens_by_description) < SKIPPED_ROWS_LISTED_MAX:
-                self._tokens_by_description[row.describe(client.endpoint if client else self._local_endpoint)] = (
-                    row.token
-                )
+                named_row = replace(row, key=self._context.replica.to_application_key(row.key))
+                endpoint = client.endpoint if client else self._context.local_endpoint
+                self._tokens_by_description[named_row.describe(endpoint)] = row.token
 
     def describe(self) -> tuple[str, ...]:
         """Return a clause for each of the first skipped rows, and one that counts the others."""

@@ -32,12 +32,12 @@ async def validate(registry: SessionRegistry, request: pb.ValidateRequest) -> pb
     check_not_in_future(max(as_of, int(remote_watermarks.max())), registry.config, registry.clock())
 
     await registry.initialize_watermarks(keyspace)
-    local_ranges = registry.membership.ranges(keyspace)
-    objections = {
-        part: objection
-        for part, entry in entries.items()
-        if (objection := _find_objection(part, entry.replicas_hash, coordinator, local_ranges)) is not None
-    }
+    objections = {}
+    if not registry.replicas[keyspace].is_scanned:  # See ``SessionRegistry.holds_range``.
+        local_ranges = registry.membership.ranges(keyspace)
+        for part, entry in entries.items():
+            if (objection := _find_objection(part, entry.replicas_hash, coordinator, local_ranges)) is not None:
+                objections[part] = objection
     agreed_ranges = [part for part in ranges if part not in objections]
     joined_ranges = [part for part in agreed_ranges if entries[part].replicas_hash]
     watermarks = await registry.run_in_thread(registry.watermarks[keyspace].join, request.repair, joined_ranges, as_of)

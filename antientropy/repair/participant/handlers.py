@@ -3,6 +3,7 @@
 ===========  =====================================================  =========================================
 Request      Purpose                                                Handler
 ===========  =====================================================  =========================================
+Scan         copy or check all rows of a replica                    :mod:`antientropy.repair.participant.scans`
 Validate     compare the roots of all ranges of a repair            :mod:`antientropy.repair.participant.batches`
 Confirm      record that ranges were repaired                       :mod:`antientropy.repair.participant.batches`
 Compare      check whether the roots of a range are equal           :mod:`antientropy.repair.participant.validation`
@@ -44,6 +45,7 @@ from antientropy.repair.membership import Membership
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.participant import batches
 from antientropy.repair.participant.bulk_copy import CopyProgress, CopyReceiver, CopySource
+from antientropy.repair.participant.scans import Scanner
 from antientropy.repair.participant.sessions import (
     Lease,
     LeaseTable,
@@ -271,6 +273,7 @@ class PeerService:
             clock=clock,
             leases=LeaseTable(limits.LEASE_SECONDS),
         )
+        self.scanner: Final = Scanner(self._registry)
         self._validator = Validator(self._registry)
         self._row_handlers = RowHandlers(self._registry)
         self.copy_progress: Final = CopyProgress()
@@ -317,10 +320,12 @@ class PeerService:
     async def close_expired_sessions(self) -> None:
         """Close the sessions whose lease has expired. Call this several times per ``LEASE_SECONDS``."""
         await self._registry.close_expired()
+        await self.scanner.close_expired()
 
     async def stop(self) -> None:
         """Close all sessions and reject further calls. This is idempotent."""
         self._registry.is_stopped = True
+        await self.scanner.stop()
         for session in list(self._registry.sessions.values()):
             await self._registry.close(session)
 
@@ -336,6 +341,8 @@ class PeerService:
             if method in self.cluster_handlers:
                 return await self.cluster_handlers[method](request)
             match request:
+                case pb.ScanRequest():
+                    return await self.scanner.handle(request)
                 case pb.ValidateRequest():
                     return await batches.validate(self._registry, request)
                 case pb.ConfirmRequest():

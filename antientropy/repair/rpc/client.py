@@ -135,6 +135,14 @@ class PeerClient:
         """Whether the session is open on the peer."""
         return self._is_open
 
+    async def scan(self, request: pb.ScanRequest) -> pb.ScanResponse:
+        """Start or renew a scan, and return its state.
+
+        Raises:
+            PeerError: The peer failed.
+        """
+        return await self._call_unary("Scan", request, pb.ScanResponse)
+
     async def validate(self, request: pb.ValidateRequest) -> pb.ValidateResponse:
         """Return the result of comparing the roots of many ranges in one round trip.
 

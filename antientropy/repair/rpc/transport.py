@@ -66,6 +66,7 @@ METHODS: Final[Mapping[str, Method]] = MappingProxyType(
     {
         method.name: method
         for method in (
+            Method("Scan", MethodKind.UNARY, pb.ScanRequest, pb.ScanResponse),
             Method("Validate", MethodKind.UNARY, pb.ValidateRequest, pb.ValidateResponse),
             Method("Confirm", MethodKind.UNARY, pb.ConfirmRequest, pb.ConfirmResponse),
             Method("Compare", MethodKind.UNARY, pb.CompareRequest, pb.CompareResponse),

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from antientropy import MemoryRowStore, RepairConfig, Row, SchedulerSettings, ShardedNode
 from antientropy.errors import StoreClosedError, StoreError
+from antientropy.repair.rpc import memory as repair_transport
 from antientropy.replica.indexed import Replica
 from antientropy.sharded.codec import decode_roster
 from antientropy.sharded.ring import ROSTER_KEY
 from antientropy.stores.base import RowHeader
 from antientropy.stores.memory import _Table
-from antientropy.testing import transport as repair_transport
 from antientropy.v1 import repair_pb2 as pb
 from gossiper import AsyncGossiper
 from tests.simulation.machine import Machine

@@ -19,8 +19,8 @@ from antientropy.errors import PeerError
 from antientropy.repair.models import RepairStatistics
 from antientropy.repair.rpc import codec
 from antientropy.repair.rpc.client import PeerClient
+from antientropy.repair.rpc.memory import MemoryPeerTransport
 from antientropy.repair.rpc.transport import CallError, GrpcPeerTransport, register
-from antientropy.testing.transport import MemoryPeerTransport
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
 from peerkit.tls.credentials import load_user_tls

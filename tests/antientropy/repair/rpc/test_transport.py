@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from raw_channels import add_member_port, open_member_channel
 from repair_peers import MessageFault
 
+from antientropy.repair.rpc.memory import MemoryPeerTransport, serve
 from antientropy.repair.rpc.transport import (
     METHODS,
     SERVICE_NAME,
@@ -26,7 +27,6 @@ from antientropy.repair.rpc.transport import (
     _translate_errors,
     register,
 )
-from antientropy.testing.transport import MemoryPeerTransport, serve
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.rpc.channels import new_server
 from peerkit.rpc.fake_network import FaultKind, MemoryNetwork

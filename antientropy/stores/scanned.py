@@ -1,0 +1,244 @@
+"""Presents an application's own store to the repair service, through its functions ``scan`` and ``merge``.
+
+A repair works on a temporary copy of the rows, as Cassandra validates a snapshot. These rules hold:
+
+1. Only a scan that has reached its end becomes the copy. Without a copy, the store fails instead of appearing empty.
+2. A row enters the copy only after ``merge`` has accepted it, so a failed write cannot pass for a repaired row.
+3. ``merge`` gets only rows with a higher version than the scanned one. Another value with the same version is rejected,
+   because a tie-break would spread a damaged value half of the time.
+4. A later scan must show each merged row, or a newer one. A ``merge`` that does not commit would otherwise go unnoticed.
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from typing import Any, Final, NoReturn
+
+from antientropy.core.rows import Row
+from antientropy.errors import RowRejectedError, StoreError
+from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
+from antientropy.stores.base import RowHeader, RowStore, list_changes
+from antientropy.stores.spool import Spool, SpoolReader, SpoolRow
+from peerkit.logs import get_logger
+
+logger = get_logger(__name__)
+
+ScanFunction = Callable[[], Iterable[Sequence[Any]]]
+MergeFunction = Callable[[list[tuple[Any, int, Any]]], object]
+
+#: The number of consecutive failures of ``merge`` that show a failed store. Isolating one bad row takes up to 13.
+MERGE_FAILURES_MAX: Final = 16
+#: The number of conflicts that are logged per scan. The result of a repair names only the first few.
+CONFLICTS_LOGGED_MAX: Final = 1_000
+NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
+
+
+def _encode(field: object) -> bytes:
+    """Return a key or a value after a byte for its type, so that ``merge`` gets what a peer's ``scan`` has returned."""
+    if isinstance(field, str):
+        return b"s" + field.encode()
+    if isinstance(field, (bytes, bytearray, memoryview)):
+        return b"b" + field
+    if type(field) is int:
+        return b"i%d" % field
+    raise TypeError(f"keys and values must be str, bytes or int, got {type(field).__name__}")
+
+
+def _decode(data: bytes) -> str | bytes | int | None:
+    tag, content = data[:1], data[1:]
+    if tag == b"s":
+        return content.decode()
+    if tag == b"i":
+        return int(content)
+    return content if tag else None
+
+
+def _encode_row(row: Any) -> SpoolRow:
+    try:
+        key, version, value = row
+    except (TypeError, ValueError):
+        raise StoreError(f"scan() must return rows of (key, version, value), got {reprlib.repr(row)}") from None
+    if type(version) is not int or not 0 <= version <= VERSION_MAX:
+        problem = f"a version must be an int from 0 to 2**64 - 1, got {reprlib.repr(version)}"
+    else:
+        try:
+            return _encode(key), version, b"" if value is None else _encode(value)
+        except (TypeError, ValueError) as error:
+            problem = str(error)
+    raise StoreError(f"scan() returned an invalid row for the key {key!r:.200}: {problem}")
+
+
+def _split_into_batches(rows: Iterable[SpoolRow]) -> Iterator[list[SpoolRow]]:
+    batch, size_bytes = [], 0
+    for row in rows:
+        batch.append(row)
+        size_bytes += len(row[2])
+        if size_bytes >= CHUNK_BYTES_MAX or len(batch) >= CHUNK_ROWS_MAX:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch
+
+
+class ScannedStore(RowStore):
+    """The rows of the last scan, and those that were merged since. Only a repair writes to it, with :meth:`apply`."""
+
+    def __init__(self, keyspace: str, scan: ScanFunction, merge: MergeFunction) -> None:
+        super().__init__()
+        self._keyspace, self._scan, self._merge = keyspace, scan, merge
+        self._spool: Spool | None = None
+        self._metadata: dict[str, bytes] = {}
+        self._merged_versions: dict[bytes, int] = {}
+        self._merge_failure_count = self._conflict_count = 0
+
+    # --- scanning ---
+
+    def copy_rows(self, count_rows: Callable[[int], None]) -> Spool:
+        """Scan the application's store into a new copy for :meth:`replace_copy`, or raise ``StoreError``."""
+        spool = Spool()
+        try:
+            with closing(self._iterate_rows(count_rows)) as rows:
+                duplicate_key = spool.fill(_split_into_batches(rows))
+            if duplicate_key is None:
+                return spool
+        except BaseException:
+            spool.close()
+            raise
+        spool.close()
+        raise StoreError(f"scan() returned the key {_decode(duplicate_key)!r:.200} twice")
+
+    def replace_copy(self, spool: Spool | None) -> None:
+        """Delete the copy, and use ``spool`` instead. The listener is not notified."""
+        with self._lock:
+            if self._spool is not None:
+                self._spool.close()
+            self._spool = spool
+            self._merge_failure_count = self._conflict_count = 0
+            if spool is None:
+                self._merged_versions = {}
+
+    def check_rows(self, count_rows: Callable[[int], None]) -> None:
+        """Scan again if rows were merged, and raise ``StoreError`` if the application's store lacks one of them."""
+        with self._lock:
+            missing, self._merged_versions = self._merged_versions, {}
+        if not missing:
+            return
+        with closing(self._iterate_rows(count_rows)) as rows:
+            for key, version, _ in rows:
+                if key in missing and version >= missing[key]:
+                    del missing[key]
+        if missing:
+            raise StoreError(
+                f"merge() has not stored {len(missing):,} row(s), such as {_decode(min(missing))!r}; it must "
+                "commit every newer row, and scan() must return it even if its value is None"
+            )
+
+    def _iterate_rows(self, count_rows: Callable[[int], None]) -> Generator[SpoolRow, None, None]:
+        try:
+            for row in self._scan():
+                count_rows(1)
+                yield _encode_row(row)
+        except StoreError:
+            raise
+        except (Exception, SystemExit) as error:
+            logger.exception("keyspace %s: scan() failed", self._keyspace)
+            raise StoreError(f"scan() raised {error!r:.300}") from None
+
+    # --- merging ---
+
+    def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:  # noqa: ARG002 - always True
+        """Pass the rows that are newer than the copy to ``merge``, and then add them to the copy.
+
+        Returns:
+            The number of those rows.
+
+        Raises:
+            RowRejectedError: A row conflicts, or ``merge`` failed. The repair then tries each half of the rows.
+            StoreError: ``merge`` keeps failing, or the copy cannot be used.
+        """
+        incoming_rows = self._check_rows(rows)
+        with self._lock:
+            spool, newer_rows, replaced = self._get_spool(), [], []
+            for row in incoming_rows:
+                stored = spool.get_header(row)
+                if stored is None or row.version > stored.version:
+                    newer_rows.append(row)
+                    replaced.append(stored)
+                elif row.version == stored.version and row.digest != stored.digest:
+                    if len(incoming_rows) == 1:
+                        self._log_conflict(row)
+                    raise RowRejectedError(
+                        f"conflict: another replica has a different value with the same version {row.version}; "
+                        "write the right value with a higher version"
+                    )
+            if not newer_rows:
+                return 0
+            self._call_merge(newer_rows)
+            spool.put(newer_rows)
+            if self._listener is not None:
+                added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
+                self._listener(list_changes(added, list(filter(None, replaced))))
+            return len(newer_rows)
+
+    def _call_merge(self, rows: list[Row]) -> None:
+        changes = [(_decode(row.key), row.version, _decode(row.value)) for row in rows]
+        try:
+            self._merge(changes)
+        except (Exception, SystemExit) as error:
+            self._merge_failure_count += 1
+            if self._merge_failure_count == 1:
+                logger.exception("keyspace %s: merge() failed", self._keyspace)
+            # A database that is down must not be called once for every row.
+            if self._merge_failure_count >= MERGE_FAILURES_MAX:
+                raise StoreError(
+                    f"merge() keeps failing, last at the key {_decode(rows[0].key)!r}: {error!r:.300}"
+                ) from None
+            raise RowRejectedError(f"merge() raised {error!r}") from None
+        self._merge_failure_count = 0
+        self._merged_versions.update((row.key, row.version) for row in rows)
+
+    def _log_conflict(self, row: Row) -> None:
+        self._conflict_count += 1
+        if self._conflict_count <= CONFLICTS_LOGGED_MAX:
+            logger.warning(
+                "keyspace %s: conflict at version %d of the key %r", self._keyspace, row.version, _decode(row.key)
+            )
+
+    # --- the rest of a RowStore ---
+
+    def _get_spool(self) -> Spool:
+        if self._spool is None:
+            raise StoreError(NOT_SCANNED_MESSAGE)
+        return self._spool
+
+    def _open_reader(self) -> SpoolReader:
+        return SpoolReader(self._get_spool())
+
+    def _begin_write(self) -> NoReturn:
+        raise StoreError("the rows of an application's store can only be merged, and never purged or dropped")
+
+    def read_metadata(self, name: str) -> bytes | None:
+        """Read a metadata entry. None of them needs to outlive the process, because nothing is purged."""
+        return self._metadata.get(name)
+
+    def _write_metadata(self, name: str, value: bytes) -> None:
+        self._metadata[name] = value
+
+    @property
+    def row_count(self) -> int:
+        """The number of rows in the copy."""
+        spool = self._spool
+        return 0 if spool is None else sum(map(len, spool.parts))
+
+    @property
+    def tombstone_count(self) -> int:
+        """The number of tombstones that could be purged, which is 0."""
+        return 0
+
+    @property
+    def stored_bytes(self) -> int:
+        """The size of the copy."""
+        spool = self._spool
+        return 0 if spool is None else spool.size_bytes

@@ -1,0 +1,165 @@
+"""A temporary copy of many rows, which is quick to fill and whose memory does not depend on the size of the rows.
+
+Keys and values are appended to a file without a name, so even a killed process leaves nothing behind. Memory holds one
+*entry* per row, in token order: the token, the version, both halves of the digest, the offset and the two lengths.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from tempfile import TemporaryFile, gettempdir
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from antientropy.core import hashing
+from antientropy.core.rows import Row, RowDigests
+from antientropy.core.tokens import TOKEN_BITS, TokenRange
+from antientropy.errors import StoreError
+from antientropy.stores.base import RowHeader, RowReader
+
+#: The entries are split by the first bits of their tokens, so that a write copies only a small part of them.
+_PART_BITS: Final = 10
+_PART_SHIFT: Final = TOKEN_BITS - _PART_BITS
+_ENTRY_COLUMNS: Final = 7
+
+Entries = NDArray[np.uint64]
+"""Shape (n, 7)."""
+SpoolRow = tuple[bytes, int, bytes]
+"""A key, a version and a value. An empty value is a tombstone."""
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:  # The latter if the file has been closed.
+        raise StoreError(f"cannot use the temporary copy of the rows in {gettempdir()} (TMPDIR): {error}") from error
+
+
+class Spool:
+    """The file and the entries. Only one thread may write at a time, and all methods raise ``StoreError``.
+
+    Attributes:
+        parts: The entries. A write replaces an array and never changes one, so a copy of the list is a snapshot.
+    """
+
+    def __init__(self) -> None:
+        self.parts: list[Entries] = []
+        self.size_bytes = 0
+        with _translate_errors():
+            self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - it lives until close()
+
+    def close(self) -> None:
+        """Delete the file."""
+        self._file.close()
+
+    def fill(self, batches: Iterable[Sequence[SpoolRow]]) -> bytes | None:
+        """Store the first rows, which may be in any order. Return a key that occurs twice, if there is one."""
+        entries = np.concatenate([np.empty((0, _ENTRY_COLUMNS), np.uint64), *map(self._append, batches)])
+        entries = entries[np.argsort(entries[:, 0])]
+        tokens = entries[:, 0]
+        boundaries = np.arange(1, 1 << _PART_BITS, dtype=np.uint64) << np.uint64(_PART_SHIFT)
+        self.parts = np.split(entries, tokens.searchsorted(boundaries))
+        keys: set[bytes] = set()
+        for entry in entries[np.isin(tokens, tokens[1:][tokens[1:] == tokens[:-1]])]:
+            key = self.read_header(entry).key
+            if key in keys:
+                return key
+            keys.add(key)
+        return None
+
+    def put(self, rows: Sequence[Row]) -> None:
+        """Store rows unconditionally."""
+        entries = self._append([(row.key, row.version, row.value) for row in rows])
+        for row, entry in zip(rows, entries, strict=True):
+            part = self.parts[row.token >> _PART_SHIFT]
+            index, previous = self.find(part, row.key)
+            end = index if previous is None else index + 1
+            self.parts[row.token >> _PART_SHIFT] = np.concatenate([part[:index], [entry], part[end:]])
+
+    def get_header(self, row: Row) -> RowHeader | None:
+        """Return the header that is stored for the key of ``row``, if any."""
+        return self.find(self.parts[row.token >> _PART_SHIFT], row.key)[1]
+
+    def find(self, part: Entries, key: bytes) -> tuple[int, RowHeader | None]:
+        """Return the index at which ``key`` belongs in ``part``, and its header if it is there."""
+        token = np.uint64(hashing.token_of(key))
+        index = int(part[:, 0].searchsorted(token))
+        while index < len(part) and part[index, 0] == token:
+            header = self.read_header(part[index])
+            if header.key == key:
+                return index, header
+            index += 1
+        return index, None
+
+    def read_header(self, entry: Entries) -> RowHeader:
+        """Return the header of one entry, of shape (7,)."""
+        token, version, _, _, offset, key_bytes, _ = entry.tolist()
+        return RowHeader(token, self._read(offset, key_bytes), version, hashing.digest_bytes(entry[2:4]))
+
+    def read_value(self, entry: Entries) -> bytes:
+        """Return the value of one entry, of shape (7,)."""
+        *_, offset, key_bytes, value_bytes = entry.tolist()
+        return self._read(offset + key_bytes, value_bytes)
+
+    def _read(self, offset: int, size_bytes: int) -> bytes:
+        with _translate_errors():
+            return os.pread(self._file.fileno(), size_bytes, offset)
+
+    def _append(self, rows: Sequence[SpoolRow]) -> Entries:
+        keys, version_list, values = zip(*rows, strict=True)
+        versions = np.array(version_list, np.uint64)
+        tokens = np.fromiter(map(hashing.token_of, keys), np.uint64)
+        key_sizes, value_sizes = np.fromiter(map(len, keys), np.uint64), np.fromiter(map(len, values), np.uint64)
+        sizes = key_sizes + value_sizes
+        offsets = np.uint64(self.size_bytes) + sizes.cumsum() - sizes
+        data = b"".join(map(bytes.__add__, keys, values))
+        with _translate_errors():
+            while data:  # A full disk causes a short write before it causes an error.
+                written_bytes = os.pwrite(self._file.fileno(), data, self.size_bytes)
+                data, self.size_bytes = data[written_bytes:], self.size_bytes + written_bytes
+        digests = hashing.row_digests(keys, versions, value_sizes == 0, values)
+        return np.column_stack((tokens, versions, digests, offsets, key_sizes, value_sizes))
+
+
+class SpoolReader(RowReader):
+    """A snapshot of a spool."""
+
+    def __init__(self, spool: Spool) -> None:
+        super().__init__()
+        self._spool, self._parts = spool, list(spool.parts)
+
+    def digests(self, ranges: Sequence[TokenRange]) -> Iterator[RowDigests]:
+        """Yield the digests of the rows in ``ranges``, without reading the file."""
+        for token_range in ranges:
+            for entries in self._select(token_range):
+                yield RowDigests(entries[:, 0], entries[:, 1], entries[:, 2:4])
+
+    def iter_headers(self, token_range: TokenRange) -> Iterator[RowHeader]:
+        """Yield the headers of the rows in a range."""
+        for entries in self._select(token_range):
+            yield from sorted(map(self._spool.read_header, entries))
+
+    def iter_tombstones(self, after: RowHeader | None) -> Iterable[RowHeader]:  # noqa: ARG002 - none is listed
+        """List no tombstone. Only a purge needs the list, and a copy is never purged."""
+        return ()
+
+    def load_row(self, header: RowHeader) -> Row:
+        """Read a row from the file."""
+        part = self._parts[header.token >> _PART_SHIFT]
+        index, _ = self._spool.find(part, header.key)
+        return Row(header.key, header.version, self._spool.read_value(part[index]), header.deleted)
+
+    def release(self) -> None:
+        """Do nothing, because a snapshot holds only memory."""
+
+    def _select(self, token_range: TokenRange) -> Iterator[Entries]:
+        for part in self._parts[token_range.first >> _PART_SHIFT : (token_range.last >> _PART_SHIFT) + 1]:
+            start = part[:, 0].searchsorted(np.uint64(token_range.first))
+            end = part[:, 0].searchsorted(np.uint64(token_range.last), "right")
+            if start < end:
+                yield part[start:end]
