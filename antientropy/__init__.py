@@ -1,5 +1,7 @@
 """Replica repair: compare hash trees, find exactly the rows that differ, and stream only those rows.
 
+To repair a store of your own, give a gossiper and two functions to a :class:`Replicator` or :class:`AsyncReplicator`.
+
 For state that all workers share, give a gossiper to a :class:`SharedMap` or an :class:`AsyncSharedMap`.
 
 For a sharded store, give a gossiper and a store to a :class:`ShardedNode`.
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from antientropy.repair.membership import FixedMembership, Membership, ReplicatedRange, SelectedRange
     from antientropy.repair.models import RepairOptions, RepairState, RepairStatistics, RepairUpdate
     from antientropy.repair.service import RepairService
+    from antientropy.replicator.api import AsyncReplicator, Replicator
     from antientropy.sharded.handoff import HandoffStatus
     from antientropy.sharded.node import ShardedNode
     from antientropy.stores.base import RowHeader, RowReader, RowStore, StoreTransaction, check_row
@@ -52,6 +55,7 @@ if TYPE_CHECKING:
 __all__ = [
     "VALUE_BYTES_MAX",
     "AntiEntropyError",
+    "AsyncReplicator",
     "AsyncSharedMap",
     "Channels",
     "ClusterError",
@@ -74,6 +78,7 @@ __all__ = [
     "RepairStatistics",
     "RepairUpdate",
     "ReplicatedRange",
+    "Replicator",
     "RequestError",
     "Row",
     "RowHeader",
@@ -111,6 +116,7 @@ _NAMES_BY_MODULE = {
     ".repair.models": "RepairOptions RepairState RepairStatistics RepairUpdate",
     ".repair.auto_repair": "RepairScheduler",
     ".repair.service": "RepairService",
+    ".replicator.api": "AsyncReplicator Replicator",
     ".stores.base": "RowHeader RowReader RowStore StoreTransaction check_row",
     ".stores.lmdb": "LmdbRowStore",
     ".stores.memory": "MemoryRowStore",

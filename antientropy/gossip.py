@@ -1,10 +1,11 @@
-"""The helpers for a gossiper that the shared map and the sharded store both need. Repair does not use them."""
+"""The helpers for a gossiper that the replicator, the map and the sharded store share. Repair does not use them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Final
 
+from antientropy.core.hashing import token_of
 from gossiper import AsyncGossiper, Status
 
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
@@ -17,3 +18,8 @@ async def publish_changes(gossiper: AsyncGossiper, values: Mapping[str, str]) ->
     changes = {key: value for key, value in values.items() if view is None or view.get(key) != value}
     if changes:
         await gossiper.publish(changes)
+
+
+def build_gossip_key(prefix: str, name: str) -> str:
+    """Return the key with ``prefix`` for ``name``, whose own characters may not be allowed in a key."""
+    return f"{prefix}{token_of(name.encode()):016X}"

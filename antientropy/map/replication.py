@@ -33,10 +33,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from antientropy.core.diff.locator import LocateReply, Locator
-from antientropy.core.hashing import token_of
 from antientropy.core.tokens import TOKEN_MAX
 from antientropy.errors import MapError, PeerMessageError
-from antientropy.gossip import GONE_STATUSES, publish_changes
+from antientropy.gossip import GONE_STATUSES, build_gossip_key, publish_changes
 from antientropy.map.file import MapFile
 from antientropy.map.table import CHUNK_ROWS, MapTable, encode_entries, encode_key
 from antientropy.repair.rpc.codec import encode_tokens
@@ -71,11 +70,6 @@ _DISCOVERY_INTERVALS: Final = 5
 _NAMED_PEERS_MAX: Final = 3
 #: The size up to which waiting chunks are pushed in one call.
 _PUSH_BYTES: Final = 256 * 1024
-
-
-def build_gossip_key(prefix: str, name: str) -> str:
-    """Return the key with ``prefix`` for the map ``name``, whose own characters may not be allowed in a key."""
-    return f"{prefix}{token_of(name.encode()):016X}"
 
 
 class _Description(NamedTuple):

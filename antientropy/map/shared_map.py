@@ -21,8 +21,9 @@ from typing import Any, Final, NamedTuple, Self
 from weakref import WeakSet
 
 from antientropy.errors import MapError
+from antientropy.gossip import build_gossip_key
 from antientropy.map.file import MapFile
-from antientropy.map.replication import MapReplicator, build_gossip_key
+from antientropy.map.replication import MapReplicator
 from antientropy.map.table import MutableValue
 from antientropy.repair.metrics import MAP_TEXTS
 from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError

@@ -6,7 +6,7 @@ A repair works on a temporary copy of the rows, as Cassandra validates a snapsho
 2. A row enters the copy only after ``merge`` has accepted it, so a failed write cannot pass for a repaired row.
 3. ``merge`` gets only rows with a higher version than the scanned one. Another value with the same version is rejected,
    because a tie-break would spread a damaged value half of the time.
-4. A later scan must show each merged row, or a newer one. A ``merge`` that does not commit would otherwise go unnoticed.
+4. A later scan must show each merged row, or a newer one. A ``merge`` that does not commit would go unnoticed.
 """
 
 from __future__ import annotations

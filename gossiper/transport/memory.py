@@ -48,7 +48,7 @@ class MemoryTransport:
     """
 
     def __init__(self, network: MemoryNetwork, endpoint: str, *, metrics: GossipMetrics | None = None) -> None:
-        self._network = network
+        self.network = network
         self._endpoint = endpoint
         self._coder = MessageCoder(GossipMetrics() if metrics is None else metrics)
         self.call_handler: CallHandler | None = None
@@ -71,18 +71,18 @@ class MemoryTransport:
             raise LocalStateError("this transport has already been started; create a new one")
         host, port = parse_endpoint(self._endpoint)
         endpoint = format_endpoint(host, port or FIRST_PORT)
-        while self._network.is_serving(endpoint, SERVICE):
+        while self.network.is_serving(endpoint, SERVICE):
             if port:
                 raise LocalStateError(f"cannot listen on {endpoint}: the address is in use; choose another port")
             endpoint = format_endpoint(host, parse_endpoint(endpoint)[1] + 1)
-        self._network.serve(
+        self.network.serve(
             endpoint,
             SERVICE,
             partial(self._coder.handle_request, handler),
             subscribe=partial(self._coder.open_stream, handler),
         )
         if (call_handler := self.call_handler) is not None:
-            self._network.serve(endpoint, CALL_SERVICE, lambda _method, data, _source: call_handler(data))
+            self.network.serve(endpoint, CALL_SERVICE, lambda _method, data, _source: call_handler(data))
         self._endpoint = endpoint
         self._started = self._running = True
         return endpoint
@@ -103,7 +103,7 @@ class MemoryTransport:
         """
 
         def transmit(kind: str, data: bytes) -> Awaitable[bytes]:
-            call = partial(self._network.call, self._endpoint, peer, SERVICE, kind, data)
+            call = partial(self.network.call, self._endpoint, peer, SERVICE, kind, data)
             return self._call(peer, call, timeout_seconds)
 
         return await self._coder.send(peer, request, transmit)
@@ -124,7 +124,7 @@ class MemoryTransport:
         """
 
         def transmit(kind: str, data: bytes, on_message: Callable[[bytes], None]) -> Awaitable[None]:
-            call = partial(self._network.subscribe, self._endpoint, peer, SERVICE, kind, data, on_message=on_message)
+            call = partial(self.network.subscribe, self._endpoint, peer, SERVICE, kind, data, on_message=on_message)
             return self._call(peer, call, timeout_seconds)
 
         await self._coder.watch(peer, request, on_heartbeat, transmit)
@@ -143,7 +143,7 @@ class MemoryTransport:
         Raises:
             TransportError: If the call fails or times out.
         """
-        call = partial(self._network.call, self._endpoint, peer, CALL_SERVICE, "call", request)
+        call = partial(self.network.call, self._endpoint, peer, CALL_SERVICE, "call", request)
         return await self._call(peer, call, timeout_seconds)
 
     def send_heartbeat(self, heartbeat: Heartbeat) -> None:
@@ -156,7 +156,7 @@ class MemoryTransport:
         asyncio.get_running_loop().call_soon(self._write_heartbeat, heartbeat)
 
     def _write_heartbeat(self, heartbeat: Heartbeat) -> None:
-        if self._running and self._network.is_serving(self._endpoint, SERVICE):
+        if self._running and self.network.is_serving(self._endpoint, SERVICE):
             self._coder.send_heartbeat(heartbeat)
 
     async def _call(self, peer: str, call: Callable[[], Awaitable[_T]], timeout_seconds: float) -> _T:
@@ -180,7 +180,7 @@ class MemoryTransport:
         Args:
             peer: The ``host:port`` of the peer.
         """
-        self._network.connections.discard((self._endpoint, peer))
+        self.network.connections.discard((self._endpoint, peer))
 
     async def stop(self, grace_seconds: float) -> None:  # noqa: ARG002 - required by the Transport protocol
         """Stop serving.
@@ -190,7 +190,7 @@ class MemoryTransport:
         """
         if self._running:
             self._running = False
-            self._network.kill(self._endpoint)
+            self.network.kill(self._endpoint)
 
 
 def _make_rejection_error(peer: str, error: PeerProtocolError) -> TransportError:

@@ -237,7 +237,7 @@ def replicas(options: Options, keyspace: str) -> None:
 
     Replicas with the same root hash hold the same rows. The hashes of nodes that hold different ranges always differ,
     so use 'nodetool repair --validate' for those.
-    """
+    """  # noqa: DOC501 - this is the help text
     with connect(options) as node:
         replica = node.call_repair("DescribeReplica", keyspace=keyspace)
     if not replica.root_digest:

@@ -154,9 +154,8 @@ class RepairSession:
         """
         conflict = self._context.leases.acquire_lease(self._context.keyspace, self._range, self._session_id)
         if conflict is not None:
-            raise RangeLeasedError(
-                f"an overlapping range on this node is held by a repair that {conflict.owner or 'another node'} coordinates"
-            )
+            holder = conflict.owner or "another node"
+            raise RangeLeasedError(f"an overlapping range on this node is held by a repair that {holder} coordinates")
         heartbeat_task = asyncio.create_task(self._renew_leases(), name="antientropy heartbeats")
         try:
             return await self._run_steps()

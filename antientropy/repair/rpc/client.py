@@ -136,7 +136,7 @@ class PeerClient:
         return self._is_open
 
     async def scan(self, request: pb.ScanRequest) -> pb.ScanResponse:
-        """Start or renew a scan, and return its state.
+        """Return the state of a scan, after starting or renewing it.
 
         Raises:
             PeerError: The peer failed.

@@ -1,0 +1,1 @@
+"""Connects an application's own store, gossip and the repair service. Start reading in ``api``."""
