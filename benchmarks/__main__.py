@@ -39,6 +39,7 @@ TIMED: Final = (
     "sharded_fill",
     "shared_map",
     "calls",
+    "own_store",
 )
 NAMES: Final = SIMULATED + TIMED
 #: The machine counts as idle if its cores are busy for at most this share of a sample.

@@ -30,7 +30,7 @@ class GossipMembership:
         return [view for view in self._gossiper.members() if key in view.metadata and view.status not in GONE_STATUSES]
 
     def ranges(self, keyspace: str) -> list[ReplicatedRange]:
-        """Return the full range. A replica that announced its stop does not count, or scaling down would fail repairs."""
+        """Return the full range. A stopped replica does not count, or repairs would be partial after scaling down."""
         endpoints = {view.endpoint for view in self.list_replicas(keyspace) if view.status != Status.SHUTDOWN}
         replicas = tuple(sorted({self.local_endpoint, *endpoints}))
         return [ReplicatedRange(TokenRange.full(), replicas, primary=replicas[0])]

@@ -1,0 +1,94 @@
+"""Three kinds of application store, and a process that replicates one: python own_stores.py KIND LOCATION [crash]"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sqlite3
+import sys
+import threading
+from contextlib import closing
+from typing import Any
+
+import redis
+
+from antientropy import Replicator
+from gossiper import Gossiper
+
+
+class DictStore:
+    def __init__(self, _location: str) -> None:
+        self._rows: dict[str, Any] = {}
+        self._lock = threading.Lock()
+
+    def scan(self) -> list[Any]:
+        return list(self._rows.values())
+
+    def merge(self, rows: list[Any]) -> None:
+        with self._lock:
+            for row in rows:
+                if row[0] not in self._rows or row[1] > self._rows[row[0]][1]:
+                    self._rows[row[0]] = row
+
+
+class SqliteStore:
+    def __init__(self, path: str) -> None:
+        self._path = path
+        with closing(sqlite3.connect(path, timeout=60)) as db:
+            db.executescript(
+                "PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS kv (key PRIMARY KEY, version, value)"
+            )
+
+    def scan(self) -> list[Any]:
+        with closing(sqlite3.connect(self._path, timeout=60)) as db:
+            return db.execute("SELECT * FROM kv").fetchall()
+
+    def merge(self, rows: list[Any]) -> None:
+        update = "SET version = excluded.version, value = excluded.value WHERE excluded.version > version"
+        with closing(sqlite3.connect(self._path, timeout=60)) as db, db:
+            db.executemany(f"INSERT INTO kv VALUES (?, ?, ?) ON CONFLICT DO UPDATE {update}", rows)
+
+
+class RedisStore:
+    MERGE = """
+        for _, text in ipairs(ARGV) do
+            local row = cjson.decode(text)
+            local old = redis.call('HGET', 'kv', row[1])
+            if not old or cjson.decode(old)[2] < row[2] then redis.call('HSET', 'kv', row[1], text) end
+        end
+    """
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+
+    def scan(self) -> list[Any]:
+        with redis.Redis.from_url(self._url) as client:
+            return list(map(json.loads, dict(client.hscan_iter("kv", count=500)).values()))
+
+    def merge(self, rows: list[Any]) -> None:
+        with redis.Redis.from_url(self._url) as client:
+            client.eval(self.MERGE, 0, *map(json.dumps, rows))
+
+
+STORES: dict[str, Any] = {"dict": DictStore, "sqlite": SqliteStore, "redis": RedisStore}
+
+
+def main(kind: str, location: str, crash: str = "") -> None:
+    """Serve the store, and call the methods that stdin names, because a dict cannot be reached otherwise."""
+    store, g = STORES[kind](location), Gossiper("stores")
+
+    def merge_half_and_die(rows: list[Any]) -> None:
+        store.merge(rows[::2])
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    Replicator(g, "kv", store.scan, merge_half_and_die if crash else store.merge, interval_seconds=None)
+    g.start()  # The exit of the interpreter must stop it.
+    print(g.endpoint, flush=True)  # noqa: T201 - the protocol
+    for line in sys.stdin:
+        method, *arguments = json.loads(line)
+        print(json.dumps(getattr(store, method)(*arguments)), flush=True)  # noqa: T201 - the protocol
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
