@@ -91,14 +91,14 @@ class RepairService:
 
     Example:
         >>> import asyncio
-        >>> from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService, Row
+        >>> from antientropy import FixedMembership, MemoryRowStore, RepairConfig, RepairService
         >>> from antientropy import listen, new_server
         >>> async def main():
         ...     tls = RepairConfig().credentials()
         ...     servers = [new_server(calls_max=100, tls=tls) for _ in range(2)]
         ...     a, b = [await listen(server, "127.0.0.1:0", tls) for server in servers]
         ...     store_a, store_b = MemoryRowStore(), MemoryRowStore()
-        ...     store_a.apply([Row(b"order:1", 1, b"shipped")])
+        ...     store_a.put(b"order:1", b"shipped", version_min=1)
         ...     service_a = RepairService({"orders": store_a}, FixedMembership(a, [b]))
         ...     service_b = RepairService({"orders": store_b}, FixedMembership(b, [a]))
         ...     for server, service in zip(servers, [service_a, service_b]):

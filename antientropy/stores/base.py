@@ -396,10 +396,42 @@ class RowStore(ABC):
         """
         return self._watermarks.is_expired(row.token, row.version)
 
+    def put(self, key: bytes, value: bytes | None, *, version_min: int) -> Row:
+        """Write or delete a row durably, with a version above the stored one and above the write fence.
+
+        Args:
+            key: The row key.
+            value: The new value, or None to write a tombstone.
+            version_min: The lowest version to use, usually the current time. It orders this write against those on
+                other replicas that this store has not received yet.
+
+        Returns:
+            The stored row, which other replicas can :meth:`apply`.
+
+        Raises:
+            RowRejectedError: The row exceeds a limit, or no higher version is left.
+            StoreError: The write failed, or the key's partition is closed.
+
+        Example:
+            >>> from antientropy import MemoryRowStore
+            >>> store = MemoryRowStore()
+            >>> [store.put(b"order:7", value, version_min=100).version for value in (b"open", b"paid", None)]
+            [100, 101, 102]
+        """
+        # Without the lock, another write or a higher fence could overtake the version before the row is stored.
+        with self._fair_lock.hold():
+            version = max(version_min, self.versions_to_exceed([key])[0] + 1)
+            row = Row(key, version, b"" if value is None else value, deleted=value is None)
+            _, rejected = self._write_rows(_put_each, self._check_rows([row]))
+        if rejected:
+            raise StoreError(f"cannot write {key!r}: its partition is closed in this store; write to one of its owners")
+        return row
+
     def apply(self, rows: Iterable[Row], *, from_repair: bool = False) -> int:
         """Store each row that wins over the stored row for its key, by ``(version, digest)``.
 
-        The operation is idempotent, commutative and atomic, and it is durable when it returns.
+        The operation is idempotent, commutative and atomic, and it is durable when it returns. It is for rows that
+        already have a version. Use :meth:`put` for a new write, which could lose to the stored row here.
 
         Args:
             rows: The rows to apply. Rows that are older than the write fence or are in a closed bucket are skipped and
@@ -708,11 +740,9 @@ class RowReader(ABC):
     also overrides the methods that are built on the first three.
 
     Example:
-        >>> from antientropy import MemoryRowStore, Row
+        >>> from antientropy import MemoryRowStore
         >>> store = MemoryRowStore()
-        >>> row = Row(b"user:7", 1, b"Ada")
-        >>> store.apply([row])
-        1
+        >>> row = store.put(b"user:7", b"Ada", version_min=1)
         >>> reader = store.read()
         >>> list(reader.rows_at([row.token])) == [row]
         True

@@ -166,10 +166,9 @@ class LmdbRowStore(RowStore):
         StoreError: `path` is not a directory, or another I/O error occurred.
 
     Example:
-        >>> from antientropy import LmdbRowStore, Row
+        >>> from antientropy import LmdbRowStore
         >>> with LmdbRowStore("users") as store:
-        ...     store.apply([Row(b"user:7", 1, b"Ada")])
-        1
+        ...     row = store.put(b"user:7", b"Ada", version_min=1)
         >>> with LmdbRowStore("users") as store:
         ...     store.get(b"user:7").value
         b'Ada'

@@ -163,10 +163,9 @@ class MemoryRowStore(RowStore):
         ValueError: `value_bytes_max` is out of range.
 
     Example:
-        >>> from antientropy import MemoryRowStore, Row
+        >>> from antientropy import MemoryRowStore
         >>> store = MemoryRowStore()
-        >>> store.apply([Row(b"user:7", 2, b"Grace"), Row(b"user:7", 1, b"Ada")])
-        1
+        >>> row = store.put(b"user:7", b"Grace", version_min=1)
         >>> store.get(b"user:7").value
         b'Grace'
     """

@@ -79,6 +79,17 @@ def test_row_example_writes_reads_and_deletes(tmp_path: Path) -> None:
     assert namespace["config"].version_time(namespace["config"].version_at(5.0)) == 5.0
 
 
+def test_row_example_loses_no_quick_overwrite() -> None:
+    namespace: dict[str, Any] = {}
+    exec(find_example(PAGE, "def put("), namespace)
+    store = MemoryRowStore()
+    for number in range(1000):
+        namespace["put"](store, b"key", b"%d" % number)
+        assert namespace["get"](store, b"key") == b"%d" % number
+    namespace["remove"](store, b"key")
+    assert namespace["get"](store, b"key") is None
+
+
 async def test_repair_and_admin_examples_report_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
     namespace: dict[str, Any] = {}
     exec(find_example(PAGE, "raise RuntimeError(last.message)"), namespace)
