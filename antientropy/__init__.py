@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from antientropy.stores.base import RowHeader, RowReader, RowStore, StoreTransaction, check_row
     from antientropy.stores.lmdb import LmdbRowStore
     from antientropy.stores.memory import MemoryRowStore
+    from antientropy.tree import MerkleTree
     from peerkit.rpc.channels import Channels, listen, new_server
 
 __all__ = [
@@ -63,6 +64,7 @@ __all__ = [
     "MapError",
     "Membership",
     "MemoryRowStore",
+    "MerkleTree",
     "RepairAdmin",
     "RepairConfig",
     "RepairError",
@@ -114,6 +116,7 @@ _NAMES_BY_MODULE = {
     ".stores.base": "RowHeader RowReader RowStore StoreTransaction check_row",
     ".stores.lmdb": "LmdbRowStore",
     ".stores.memory": "MemoryRowStore",
+    ".tree": "MerkleTree",
     "peerkit.rpc.channels": "Channels listen new_server",
 }
 _MODULES_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}

@@ -54,6 +54,7 @@ API_PAGES: Final = {
         "EndpointSuspected EndpointTrusted EndpointRemoved EndpointReplaced EndpointForgotten EventsMissed "
         "LocalStopped",
         "Broadcasts": "UserEvent",
+        "Without a cluster": "PhiAccrualFailureDetector",
     },
     "gossiper.testing": {
         "Test clusters": "BlockingCluster MemoryCluster",
@@ -66,6 +67,7 @@ API_PAGES: Final = {
         "Repair": "RepairService RepairOptions RepairConfig RepairUpdate RepairState RepairStatistics RepairMode "
         "RepairScheduler SchedulerSettings FixedMembership Membership ReplicatedRange",
         "Custom stores": "RowStore RowReader StoreTransaction RowHeader",
+        "Without a cluster": "MerkleTree",
         "Networking": "new_server listen Channels RepairAdmin",
     },
     "antientropy.testing": {"Store tests": "StoreContract"},
@@ -78,7 +80,7 @@ _GOSSIPER_METHODS: Final = (
     "start stop members member is_alive publish watch events on_event owner owners leader run_periodically "
     "run_while_leader jobs report_higher_token set_health broadcast wait_settled leave"
 )
-_STORE_METHODS: Final = "get get_many apply scan close"
+_STORE_METHODS: Final = "get get_many put apply scan close"
 _INTERNAL_STORE_MEMBERS: Final = "purge|subscribe|set_commit_hook|write_metadata|versions_to_exceed|(read|apply)_batch"
 _CLUSTER_METHODS: Final = "start_node converged wait_until stop kill restart partition heal"
 #: The methods that a class lists first. Its other methods follow in the order of the source.

@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple
 
-from gossiper.core.detection.phi import PhiAccrualFailureDetector
+from gossiper.core.detection.phi import PhiEstimator
 from gossiper.core.model.effects import Effect, EngineEvent
 from gossiper.core.model.member import Member
 from gossiper.core.model.messages import Buckets, EchoReply, HeartbeatColumn
@@ -20,7 +20,7 @@ class Silence(NamedTuple):
     """The silence of a member, and the detector that rates it."""
 
     seconds: float
-    detector: PhiAccrualFailureDetector
+    detector: PhiEstimator
     has_arrivals: bool
     """Whether the detector has the member's own intervals. Otherwise it assumes regular ones."""
 

@@ -20,7 +20,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from gossiper.core.detection.base import FailureDetection, Silence
-from gossiper.core.detection.phi import ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.detection.phi import ArrivalWindow, ExponentialModel, PhiEstimator
 from gossiper.core.detection.probes import Probes
 from gossiper.core.model.effects import Effect
 from gossiper.core.model.member import Member
@@ -50,7 +50,7 @@ class GossipedHeartbeats(FailureDetection):
     def __init__(self, state: ClusterState, probes: Probes, *, phi_threshold: float) -> None:
         self._state, self._probes, self._phi_threshold = state, probes, phi_threshold
         self._interval_seconds = state.table.local.interval_seconds
-        self._detectors: dict[Member, PhiAccrualFailureDetector] = {}
+        self._detectors: dict[Member, PhiEstimator] = {}
         self._pause_seconds = min(LOCAL_PAUSE_SECONDS, LOCAL_PAUSE_INTERVALS_MAX * self._interval_seconds)
         self._round_at = state.now.monotonic
         self._grace_until = -math.inf
@@ -59,10 +59,10 @@ class GossipedHeartbeats(FailureDetection):
         self.base_timeout_seconds = self._create_detector().timeout_seconds
         state.on_heartbeat = self._record_arrival
 
-    def _create_detector(self) -> PhiAccrualFailureDetector:
+    def _create_detector(self) -> PhiEstimator:
         seconds = 2 * self._interval_seconds
         window = ArrivalWindow(first_interval_seconds=seconds, interval_seconds_max=seconds)
-        return PhiAccrualFailureDetector(self._phi_threshold, _MODEL, window)
+        return PhiEstimator(self._phi_threshold, _MODEL, window)
 
     def _record_arrival(self, member: Member) -> None:
         if member not in self._detectors:

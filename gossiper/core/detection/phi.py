@@ -151,12 +151,18 @@ def _phi_to_deviations(phi: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class PhiAccrualFailureDetector:
+class PhiEstimator:
     """The failure detector for one endpoint, which combines a phi threshold, a model and the arrival history."""
 
     threshold: float
     model: ArrivalModel
     window: ArrivalWindow
+
+    @classmethod
+    def for_interval(cls, threshold: float, model: ArrivalModel, interval_seconds: float) -> PhiEstimator:
+        """Return an estimator for heartbeats that are pushed once per interval, of which none has arrived yet."""
+        window = ArrivalWindow(first_interval_seconds=interval_seconds, interval_seconds_max=2 * interval_seconds)
+        return cls(threshold, model, window)
 
     def phi(self, silence_seconds: float) -> float:
         """Return the phi after ``silence_seconds`` of silence."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from gossiper.core.detection.evidence import SlownessEvidence, compute_timeout_factor
 from gossiper.core.detection.local_health import OVERLOAD_SCORE, LocalHealth, compute_multiplier
-from gossiper.core.detection.phi import ArrivalWindow, NormalModel, PhiAccrualFailureDetector
+from gossiper.core.detection.phi import NormalModel, PhiEstimator
 from gossiper.core.detection.watches import Watch
 from gossiper.core.model.member import Member
 from gossiper.core.state.cluster import ClusterState
@@ -48,11 +48,9 @@ class Timeouts:
         self.late_seconds = max(LATE_HEARTBEAT_INTERVALS * self._interval_seconds, LATE_FRACTION * self.base_seconds)
         self.memory_seconds = MEMORY_TIMEOUTS * self.base_seconds
 
-    def create_detector(self) -> PhiAccrualFailureDetector:
+    def create_detector(self) -> PhiEstimator:
         """Return a detector for pushed heartbeats that has seen none yet."""
-        seconds = self._interval_seconds
-        window = ArrivalWindow(first_interval_seconds=seconds, interval_seconds_max=2 * seconds)
-        return PhiAccrualFailureDetector(self._phi_threshold, self._model, window)
+        return PhiEstimator.for_interval(self._phi_threshold, self._model, self._interval_seconds)
 
     def find_watch(self, member: Member | None) -> Watch | None:
         """Return the watch if it observes ``member`` and that is alive, and otherwise None."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from gossiper.core.detection.phi import PhiAccrualFailureDetector
+from gossiper.core.detection.phi import PhiEstimator
 from gossiper.core.model.effects import CloseWatch, Effect, OpenWatch
 from gossiper.core.model.member import NEVER, Member
 from gossiper.core.model.messages import Sender, WatchRequest
@@ -25,7 +25,7 @@ class Watch:
     """The observation of one member through successive streams. Times are on the monotonic clock."""
 
     member: Member
-    detector: PhiAccrualFailureDetector
+    detector: PhiEstimator
     heard_at: float
     """The time of the last evidence that the member replies, or at which this node started to watch it."""
     opened_at: float = NEVER

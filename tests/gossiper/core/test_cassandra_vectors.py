@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from gossiper.core.detection.heartbeats import GossipedHeartbeats
-from gossiper.core.detection.phi import PHI_FACTOR, ArrivalWindow, ExponentialModel, PhiAccrualFailureDetector
+from gossiper.core.detection.phi import PHI_FACTOR, ArrivalWindow, ExponentialModel, PhiEstimator
 from gossiper.core.detection.probes import Probes
 from gossiper.core.exchange.digests import DigestExchange
 from gossiper.core.model.effects import Count, Send, SendReply
@@ -48,10 +48,10 @@ NOW = Now(1e6, float(EXAMINATION["wall_seconds"]))
 # -- phi --------------------------------------------------------------------------------------------------------------
 
 
-def make_detector(window_size: int) -> PhiAccrualFailureDetector:
+def make_detector(window_size: int) -> PhiEstimator:
     """Return a detector with Cassandra's settings: the first interval is 2 s, and longer intervals are discarded."""
     window = ArrivalWindow(size=window_size, first_interval_seconds=2.0, interval_seconds_max=2.0)
-    return PhiAccrualFailureDetector(8.0, ExponentialModel(), window)
+    return PhiEstimator(8.0, ExponentialModel(), window)
 
 
 def test_phi_factor_matches_cassandra() -> None:

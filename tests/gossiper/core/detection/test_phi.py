@@ -17,7 +17,7 @@ from gossiper.core.detection.phi import (
     ArrivalWindow,
     ExponentialModel,
     NormalModel,
-    PhiAccrualFailureDetector,
+    PhiEstimator,
 )
 
 
@@ -90,7 +90,7 @@ def test_models_match_scipy_distributions(mean: float, deviation: float, silence
 
 def test_phi_matches_cassandra_arrival_window_test() -> None:
     """Cassandra's ArrivalWindowTest uses a window of 4 samples and a heartbeat every 111 ms."""
-    detector = PhiAccrualFailureDetector(8.0, ExponentialModel(), build_window(*[0.111] * 4, size=4))
+    detector = PhiEstimator(8.0, ExponentialModel(), build_window(*[0.111] * 4, size=4))
     assert detector.phi(0.111) / PHI_FACTOR == pytest.approx(1.0, rel=1e-4)
     assert detector.phi(2.445) / PHI_FACTOR == pytest.approx(22.03, abs=0.005)
 
@@ -107,7 +107,7 @@ def test_normal_phi_matches_tabulated_tail_probabilities(deviations: float, expe
 @pytest.mark.parametrize("model", [ExponentialModel(), NormalModel()])
 @pytest.mark.parametrize("threshold", [0.01, 1.0, 8.0, 299.0, 300.0, 330.0, 5000.0])
 def test_phi_reaches_the_threshold_at_the_timeout(model: ArrivalModel, threshold: float) -> None:
-    detector = PhiAccrualFailureDetector(threshold, model, build_window(0.5))
+    detector = PhiEstimator(threshold, model, build_window(0.5))
     assert detector.phi(detector.timeout_seconds) == pytest.approx(threshold, abs=1e-9)
 
 
@@ -116,7 +116,7 @@ def test_phi_reaches_the_threshold_at_the_timeout(model: ArrivalModel, threshold
     [(ExponentialModel(), 0, 36.84), (ExponentialModel(), 1000, 18.42), (NormalModel(), 1000, 4.28)],
 )
 def test_default_timeouts(model: ArrivalModel, interval_count: int, expected_seconds: float) -> None:
-    detector = PhiAccrualFailureDetector(8.0, model, build_window(*[1.0] * interval_count, first=2.0))
+    detector = PhiEstimator(8.0, model, build_window(*[1.0] * interval_count, first=2.0))
     assert detector.timeout_seconds == pytest.approx(expected_seconds, abs=0.01)
 
 
