@@ -6,6 +6,7 @@ These rules hold:
    receiver has said so.
 2. No handler runs on the protocol's thread, and neither does the decoding of its arguments.
 3. A call to this member is encoded, limited and answered like any other. It only skips the transport.
+4. A member on standby runs only the handlers that its attachments have registered, which they need in order to start.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
@@ -33,7 +35,7 @@ from gossiper.errors import (
 )
 from gossiper.member import arguments
 from gossiper.member.protocol_loop import run_on_loop
-from gossiper.member.runner import ProtocolRunner
+from gossiper.member.runner import DELIVERY_POLL_SECONDS, ProtocolRunner
 from gossiper.v1.calls_pb2 import CallRequest, CallResponse
 from peerkit.logs import get_logger
 from peerkit.tasks import DaemonPool, is_async_callable, must_propagate, shield_quietly
@@ -51,6 +53,8 @@ _OUTCOME_LABELS: Final = {
 }
 #: The threads of the blocking handlers of all members in this process. ``CALLS_PER_HANDLER_MAX`` bounds their number.
 _POOL: Final = DaemonPool("gossiper handler")
+#: The calls of the member whose attachments the current task runs, if any.
+attaching_to: Final[ContextVar[DirectCalls | None]] = ContextVar("attaching_to", default=None)
 
 
 def check_handler_name(name: object) -> str:
@@ -84,6 +88,7 @@ class DirectCalls:
         self._runner = runner
         self._handlers: dict[str, Callable[..., object]] = {}
         self._running_counts: Counter[str] = Counter()
+        self._attachment_handlers: set[str] = set()
 
     def add_handler(self, name: str, function: Callable[..., object]) -> None:
         """Register a handler. This is thread-safe."""
@@ -91,10 +96,26 @@ class DirectCalls:
             arguments.reject_type("a handler", function, "a function")
         if self._handlers.setdefault(name, function) is not function:
             raise LifecycleError(f"this member already has a handler named {name!r}; remove it first")
+        if attaching_to.get() is self and self._runner.is_on_standby:
+            self._attachment_handlers.add(name)
 
     def remove_handler(self, name: str) -> None:
         """Unregister a handler, if there is one. This is thread-safe."""
         self._handlers.pop(name, None)
+        self._attachment_handlers.discard(name)
+
+    async def wait_for_application_handlers(self) -> None:
+        """Give the application's running handlers the grace period to return. This runs on the protocol's loop."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._runner.config.shutdown_grace_seconds
+        while self._runner.running:
+            names = {name for name, count in self._running_counts.items() if count} - self._attachment_handlers
+            if not names:
+                return
+            if clock() >= deadline:
+                logger.warning("the handler %r is still running after shutdown_grace_seconds", min(names))
+                return
+            await asyncio.sleep(DELIVERY_POLL_SECONDS)
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
@@ -161,6 +182,8 @@ class DirectCalls:
             detail = f"has no handler named {request.handler[: limits.HANDLER_NAME_BYTES_MAX]!r}"
             endpoint = self._runner.engine.config.endpoint
             return CallResponse(outcome=CallResponse.OUTCOME_UNKNOWN_HANDLER, detail=detail, endpoint=endpoint)
+        if self._runner.is_on_standby and request.handler not in self._attachment_handlers:
+            return CallResponse(outcome=CallResponse.OUTCOME_NOT_RUNNING, detail="is starting or stopping")
         # Each handler has its own limit, so that a slow one cannot lock out the others.
         counts, name = self._running_counts, request.handler
         if counts[name] >= limits.CALLS_PER_HANDLER_MAX:

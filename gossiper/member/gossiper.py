@@ -11,6 +11,7 @@ import contextlib
 import functools
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import AbstractAsyncContextManager
 from datetime import tzinfo
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
 
@@ -29,6 +30,7 @@ from gossiper.errors import (
     UnreachableError,
 )
 from gossiper.member import arguments
+from gossiper.member.attachments import Attachments
 from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import DirectCalls
@@ -145,7 +147,8 @@ class AsyncGossiper(GossiperBase):
         calls = DirectCalls(runner, lambda: self._application_loop)
         runner.transport.call_handler = calls.serve
         super().__init__(runner, ProtocolLoop(own_thread=own_thread), calls)
-        self._jobs = TaskJobs(runner, self._loop, self.events)
+        self._jobs = TaskJobs(runner, self._loop, self.events, calls)
+        self._attachments = Attachments(runner, self._loop, calls)
 
     async def __aenter__(self) -> Self:
         """Start the gossiper and return it."""
@@ -164,6 +167,8 @@ class AsyncGossiper(GossiperBase):
 
     async def start(self) -> None:
         """Join the cluster: load or create the identity, open the port, contact the seeds and start gossiping.
+
+        The attachments and then the jobs start next. If an attachment fails, the member stops and raises its error.
 
         Raises:
             LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
@@ -184,13 +189,44 @@ class AsyncGossiper(GossiperBase):
         except asyncio.CancelledError:
             await self.stop()  # wait until all resources are released
             raise
+        try:
+            await self._attachments.start()
+        except BaseException:
+            with contextlib.suppress(DeliveryError):  # It is logged too, and must not hide the cause.
+                await self.stop()
+            raise
         if not self._loop.is_protocol_thread():
             atexit.register(self._stop_at_exit, os.getpid())
         self._jobs.start()
 
     def _stop_at_exit(self, owner_pid: int) -> None:
         if os.getpid() == owner_pid:  # a forked child must not stop its parent's gossiper
-            self._loop.wait(self._runner.stop)
+            self._loop.wait(self._stop_after_jobs if self._attachments.can_exit else self._runner.stop)
+
+    def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
+        """Let this member start and stop a resource, on the event loop on which the gossiper is started.
+
+        The member enters its attachments in order after it has joined. It exits them in reverse order after its jobs
+        and running handlers have ended, and before it announces its shutdown. It also exits them after :meth:`abort`
+        and after it has stopped by itself. An exception during an exit is logged.
+
+        The member is serving, owns keys and runs jobs and handlers only while all attachments run. A handler that an
+        attachment registers while it is entered is exempt, and can be called until it is removed.
+
+        Args:
+            factory: A function that receives this member as an ``AsyncGossiper``, and returns an async context manager.
+
+        Raises:
+            LifecycleError: The gossiper has already been started.
+        """
+        if not callable(factory):
+            arguments.reject_type("factory", factory, "a function")
+        if self._runner.has_been_started:
+            raise LifecycleError(
+                "cannot attach to a gossiper that has been started; create maps and other attachments before the "
+                "start, or in the setup function of a test cluster's start_node()"
+            )
+        self._attachments.add(lambda: factory(self))
 
     def add_service(self, register: Callable[[grpc.aio.Server], None]) -> None:
         """Add a gRPC service to this node's server. It runs on the event loop on which the gossiper is started.
@@ -208,10 +244,10 @@ class AsyncGossiper(GossiperBase):
         self._services.append(register)
 
     def _register_services(self, server: grpc.aio.Server, *, is_relayed: bool) -> None:
-        if is_relayed:
+        if is_relayed and self._services:  # A Gossiper without services needs no thread for them.
             from gossiper.transport.services import ApplicationServer  # noqa: PLC0415 - in-memory users need no gRPC
 
-            server = cast("grpc.aio.Server", ApplicationServer(server, self._application_loop))
+            server = cast("grpc.aio.Server", ApplicationServer(server, self._calls.get_handler_loop()))
         for register in self._services:
             register(server)
 
@@ -219,7 +255,7 @@ class AsyncGossiper(GossiperBase):
         """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
-        announcement, and for event callbacks. It is idempotent.
+        announcement, and for event callbacks. It also stops the attachments (see :meth:`attach`). It is idempotent.
         If startup is still in progress, :meth:`start` raises ``NotRunningError`` and no announcement is sent.
         A gossiper with its own thread is also stopped at interpreter exit.
 
@@ -232,6 +268,7 @@ class AsyncGossiper(GossiperBase):
     async def _stop_after_jobs(self) -> None:
         await self._jobs.end_leader_jobs()
         try:
+            await self._attachments.stop()
             await self._loop.run(self._runner.stop)
         finally:
             if not self._runner.running:  # Otherwise the event loop is closing, and the exit must finish the shutdown.
@@ -242,9 +279,10 @@ class AsyncGossiper(GossiperBase):
         """Stop immediately to simulate a crash in tests.
 
         No peer is notified and nothing more is written to disk. Subscriptions end, and pending :meth:`publish` calls
-        raise ``NotRunningError``. This method is idempotent.
+        raise ``NotRunningError``. The attachments are exited afterward. This method is idempotent.
         """
         await self._loop.run(self._runner.abort)
+        await self._attachments.stop()
 
     async def wait_stopped(self) -> str | None:
         """Wait until this gossiper has stopped.
@@ -253,6 +291,8 @@ class AsyncGossiper(GossiperBase):
             The value of ``failure``, which is None after a normal stop.
         """
         await self._loop.run(self._runner.wait_stopped)
+        if self.failure is not None:  # A program that exits now would break off the cleanup of the attachments.
+            await self._attachments.stop()
         return self.failure
 
     def run_periodically(
@@ -688,6 +728,8 @@ class Gossiper(GossiperBase):
     def start(self) -> None:
         """Join the cluster and start gossiping. The gossiper is stopped automatically at interpreter exit.
 
+        The attachments and then the jobs start next. If an attachment fails, the member stops and raises its error.
+
         Raises:
             LocalStateError: The port is in use, the data directory is locked, corrupt, full or read-only, or this
                 gossiper has already been started.
@@ -702,7 +744,7 @@ class Gossiper(GossiperBase):
         """Deliver what is still queued, announce the shutdown to the peers, and release all resources.
 
         This method waits up to ``shutdown_grace_seconds`` each for running leader jobs, for peers to acknowledge the
-        announcement, and for event callbacks. It is idempotent.
+        announcement, and for event callbacks. It also stops the attachments (see :meth:`attach`). It is idempotent.
 
         Raises:
             DeliveryError: No peer acknowledged a broadcast or a published value. The gossiper has stopped.
@@ -791,6 +833,46 @@ class Gossiper(GossiperBase):
             NotRunningError: The gossiper has stopped.
         """
         self._jobs.add_callback(callback)
+
+    def attach(self, factory: Callable[[AsyncGossiper], AbstractAsyncContextManager[object]]) -> None:
+        """Let this member start and stop a resource, as :meth:`AsyncGossiper.attach` does.
+
+        It runs on the event loop of :meth:`run_async`.
+
+        Args:
+            factory: A function that receives this member as an ``AsyncGossiper``, and returns an async context manager.
+
+        Raises:
+            LifecycleError: The gossiper has already been started.
+
+        Example:
+            >>> from contextlib import asynccontextmanager
+            >>> from gossiper import GossipConfig, Gossiper
+            >>> @asynccontextmanager
+            ... async def open_pool(member):
+            ...     print("opened")
+            ...     yield
+            ...     print("closed")
+            >>> g = Gossiper(GossipConfig.local())
+            >>> g.attach(open_pool)
+            >>> with g:
+            ...     print("serving")
+            opened
+            serving
+            closed
+        """
+        self._member.attach(factory)
+
+    def add_service(self, register: Callable[[grpc.aio.Server], None]) -> None:
+        """Add a gRPC service with async handlers to this node's server. It runs on the event loop of :meth:`run_async`.
+
+        Args:
+            register: A function that is called with the server before it starts.
+
+        Raises:
+            LifecycleError: The gossiper has already been started.
+        """
+        self._member.add_service(register)
 
     def run_async(self, function: Callable[[AsyncGossiper], Coroutine[Any, Any, T]]) -> T:
         """Run code that is written for an ``AsyncGossiper`` with this member, on the event loop of its async handlers.

@@ -215,6 +215,8 @@ def get_handler_loop() -> asyncio.AbstractEventLoop:
     check_not_forked()
     if os.getpid() not in _handler_loops:
         loop = asyncio.SelectorEventLoop()
+        # The standard executor rejects work at interpreter exit, when attachments still have to stop.
+        loop.set_default_executor(WorkerPool(thread_name_prefix="gossiper async handlers"))
         # This needs no lock, for which the protocol thread might have to wait.
         if _handler_loops.setdefault(os.getpid(), loop) is loop:
             threading.Thread(target=loop.run_forever, name="gossiper async handlers", daemon=True).start()

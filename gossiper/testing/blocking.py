@@ -62,12 +62,16 @@ class BlockingCluster(ClusterBase[Gossiper]):
         """Stop all nodes."""
         self.close()
 
-    def start_node(self, endpoint: str | None = None, **config_changes: Any) -> Gossiper:
+    def start_node(
+        self, endpoint: str | None = None, *, setup: Callable[[Gossiper], object] | None = None, **config_changes: Any
+    ) -> Gossiper:
         """Start a new node.
 
         Args:
             endpoint: The ``host:port`` to listen on and advertise in the in-memory network. The default is the first
                 unused endpoint of 10.0.0.1:7000, 10.0.0.2:7000 and so on.
+            setup: A function that receives the gossiper before it starts, for example to create its shared maps.
+                :meth:`restart` calls it again with the new gossiper.
             **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
 
         Returns:
@@ -80,7 +84,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             LifecycleError: The cluster has been closed.
         """
         with self._start_lock:
-            return self._start(*self._configure_node(endpoint, config_changes))
+            return self._start(*self._configure_node(endpoint, config_changes), setup)
 
     def stop(self, gossiper: Gossiper) -> None:
         """Stop a node gracefully, so that it announces its shutdown to the other nodes.
@@ -111,7 +115,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             **config_changes: :class:`~gossiper.GossipConfig` settings to change, such as a new ``listen`` endpoint.
 
         Returns:
-            A new, running gossiper without jobs or callbacks. The old object remains stopped.
+            A new, running gossiper with only what ``setup`` adds. The old object remains stopped.
 
         Raises:
             ConfigError: The changed settings are invalid.
@@ -120,7 +124,7 @@ class BlockingCluster(ClusterBase[Gossiper]):
             LifecycleError: The cluster has been closed.
         """
         with self._start_lock:
-            return self._start(*self._configure_restart(gossiper, config_changes))
+            return self._start(*self._configure_restart(gossiper, config_changes), self._setups.get(gossiper))
 
     def close(self) -> None:
         """Heal the network, stop all nodes and delete their identities.
@@ -173,10 +177,11 @@ class BlockingCluster(ClusterBase[Gossiper]):
         """
         self._wait(lambda: self.differences(*gossipers), timeout_seconds)
 
-    def _start(self, config: GossipConfig, endpoint: str) -> Gossiper:
+    def _start(self, config: GossipConfig, endpoint: str, setup: Callable[[Gossiper], object] | None) -> Gossiper:
         config, options = self._prepare_start(config, endpoint)
         try:
             gossiper = Gossiper(config, **options)
+            self._set_up(gossiper, setup)
             gossiper.start()
         finally:
             self._starting_endpoints.remove(endpoint)

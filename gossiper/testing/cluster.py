@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Generic, Self, TypeVar
+from weakref import WeakKeyDictionary
 
 from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import expand_port_range
@@ -58,6 +59,7 @@ class ClusterBase(Generic[G]):
         self._interval_seconds = interval_seconds
         self._directory: tempfile.TemporaryDirectory[str] | None = None
         self._nodes: dict[str, G] = {}
+        self._setups = WeakKeyDictionary[G, Callable[[G], object]]()
         self._data_dirs: dict[str, Path] = {}
         self._seed_endpoint = ""
         self._starting_endpoints: list[str] = []
@@ -186,6 +188,12 @@ class ClusterBase(Generic[G]):
         self._starting_endpoints.append(endpoint)
         return config, {"transport": MemoryTransport(self._network, endpoint, metrics=metrics), "metrics": metrics}
 
+    def _set_up(self, gossiper: G, setup: Callable[[G], object] | None) -> None:
+        if setup is not None:
+            _check_function("setup", setup)
+            self._setups[gossiper] = setup
+            setup(gossiper)
+
     def _check_open(self) -> None:
         if self._closed:
             raise LifecycleError("the cluster has been closed and its files deleted; create a new MemoryCluster")
@@ -301,7 +309,12 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         await self.close()
 
     async def start_node(
-        self, endpoint: str | None = None, *, clock: Clock | None = None, **config_changes: Any
+        self,
+        endpoint: str | None = None,
+        *,
+        clock: Clock | None = None,
+        setup: Callable[[AsyncGossiper], object] | None = None,
+        **config_changes: Any,
     ) -> AsyncGossiper:
         """Start a new node.
 
@@ -310,6 +323,8 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
                 unused endpoint of 10.0.0.1:7000, 10.0.0.2:7000 and so on.
             clock: The node's clock. The default is a separate :class:`VirtualClock` on a virtual-time loop, and the
                 system clock otherwise.
+            setup: A function that receives the gossiper before it starts, for example to create its shared maps.
+                :meth:`restart` calls it again with the new gossiper.
             **config_changes: :class:`~gossiper.GossipConfig` settings that override those of the cluster.
 
         Returns:
@@ -326,7 +341,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         config, endpoint = self._configure_node(endpoint, config_changes)
         if clock is not None:
             self._clock_functions[endpoint] = clock
-        return await self._start(config, endpoint)
+        return await self._start(config, endpoint, setup)
 
     async def stop(self, gossiper: AsyncGossiper) -> None:
         """Stop a node gracefully, so that it announces its shutdown to the other nodes.
@@ -366,7 +381,7 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
         """
         config, endpoint = self._configure_restart(gossiper, config_changes)
         self._clock_functions.setdefault(endpoint, self._clock_functions[gossiper.endpoint])
-        return await self._start(config, endpoint)
+        return await self._start(config, endpoint, self._setups.get(gossiper))
 
     async def close(self) -> None:
         """Stop all nodes, including hung ones, and delete their identities.
@@ -388,10 +403,13 @@ class MemoryCluster(ClusterBase[AsyncGossiper]):
                 errors.append(error)
         self._finish_closing(errors)
 
-    async def _start(self, config: GossipConfig, endpoint: str) -> AsyncGossiper:
+    async def _start(
+        self, config: GossipConfig, endpoint: str, setup: Callable[[AsyncGossiper], object] | None
+    ) -> AsyncGossiper:
         config, options = self._prepare_start(config, endpoint)
         try:
             gossiper = AsyncGossiper(config, clock=self._get_clock(endpoint), **options)
+            self._set_up(gossiper, setup)
             await gossiper.start()
         finally:
             self._starting_endpoints.remove(endpoint)
