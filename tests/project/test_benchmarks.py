@@ -44,6 +44,11 @@ def test_calls_are_compared_with_bare_grpc() -> None:
     assert min(run_benchmark("calls", "--calls=5", "--repetitions=1")["ratios"].values()) > 0
 
 
+def test_memory_of_a_replicator_does_not_grow_with_the_values() -> None:
+    *_, small, large = run_benchmark("own_store", "--rows=100000", "--runs=1")["figures"].values()
+    assert large - small < 20, "the large values have 50 MB in all"
+
+
 def test_exchange_counts_every_round_trip_in_both_modes() -> None:
     cases = run_benchmark("exchange", "--endpoints=10", "--rounds=1", "--without-peers")["cases"]
     for mode in exchange.MODES:

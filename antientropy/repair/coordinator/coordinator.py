@@ -303,6 +303,10 @@ class RepairCoordinator:
             self.progress.report_detail(
                 f"Tokens {selection.token_range} were written to during this repair; normal replication will sync them"
             )
+        # The replica that receives a conflicting row reports it, but a pull sends nothing to the peers.
+        has_conflicts = final_step.remaining is not None and final_step.remaining.conflicting.any()
+        if has_conflicts and self.context.replica.is_scanned and self.context.options.mode is RepairMode.PULL:
+            self._record_fault(selection, "rows with the same version conflict; repair without --pull to name all")
         result.peers = list(outcome.peers)
         if outcome.purge_watermarks is not None:
             result.purge_watermarks = outcome.purge_watermarks

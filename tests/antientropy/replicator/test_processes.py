@@ -190,8 +190,8 @@ def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) ->
     a.merge([("city", 2, "Paris"), (7, 1, b"\xff")])
     b.merge([("city", 1, "Rome")])
     nodes = [host.start(example, path) for path in paths]
-    host.target = ["-p", nodes[0].send().rpartition(":")[2]]
-    nodes[1].send()
+    endpoints = [node.send().split()[-1] for node in nodes]
+    host.target = ["-p", endpoints[0].rpartition(":")[2]]
     assert "100.0%" in host.nodetool("status --wait-alive 2")
     assert "city" in re.findall(r"\w+", host.nodetool("repair --preview"))
     assert b.scan() == [("city", 1, "Rome")]
@@ -201,6 +201,11 @@ def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) ->
     info = json.loads(host.nodetool("info --output json"))
     assert (info["row_count"], bool(info["repaired_at"])) == (None, True)
     assert "--validate" in host.nodetool("replicas", succeeds=False)
+    a.merge([("city", 3, "Oslo")])
+    b.merge([("city", 3, "Bern")])
+    for local, peer in endpoints, endpoints[::-1]:
+        host.target = ["-p", local.rpartition(":")[2]]
+        assert "conflict" in host.nodetool(f"repair --pull -hosts {peer}", succeeds=False)
     for node in nodes:
         node.popen.terminate()
         node.stop()
