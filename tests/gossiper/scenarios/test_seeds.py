@@ -233,7 +233,7 @@ class LoadBalancedTransport(MemoryTransport):
 
     async def send(self, peer: str, request: Request, timeout_seconds: float) -> Reply:
         if peer == "app:7000":
-            listeners = [node for node in (A, B, C, D) if self._network.is_serving(node, SERVICE)]
+            listeners = [node for node in (A, B, C, D) if self.network.is_serving(node, SERVICE)]
             peer = self._pick_backend(self._endpoint, listeners)
         return await super().send(peer, request, timeout_seconds)
 
