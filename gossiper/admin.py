@@ -1,7 +1,7 @@
-"""The gRPC admin service, on its own listener, that ``nodetool`` uses to inspect and operate a running node.
+"""The gRPC admin service, on every member's own port, that ``nodetool`` uses to inspect and operate it.
 
-Every call over the network needs the secret or an operator's certificate. With ``plaintext``, anyone who can reach that
-listener can remove nodes from the cluster, so keep it on a Unix socket or on loopback.
+Every call needs the secret, or the certificate of an operator or a node. With ``plaintext``, anyone who can reach the
+port can remove nodes from the cluster.
 """
 
 from __future__ import annotations
@@ -96,6 +96,9 @@ def _operation(method: Callable[[Any, Any], Coroutine[Any, Any, Any]]) -> Callab
 
 class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
     """The admin service of one node. Calls fail with UNAVAILABLE until the node has started.
+
+    Every member has one. To supply an ``application``, replace it with
+    ``node.add_service(GossipAdmin(node, application).register)``.
 
     Args:
         node: The node to administer.

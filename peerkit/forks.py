@@ -23,8 +23,8 @@ from peerkit.logs import get_logger
 
 logger = get_logger(__name__)
 
-Address: TypeAlias = tuple[str, int] | str
-"""An IP address and a port, or the path of a Unix socket."""
+Address: TypeAlias = tuple[str, int]
+"""An IP address and a port."""
 
 FORK_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 #: The values of the variable that gRPC reads as false.
@@ -106,26 +106,20 @@ def unregister_listeners(owner: object, address: Address | None = None) -> None:
 
 def _normalize(address: Address) -> Address:
     """Return one spelling for each address. gRPC binds IPv4 addresses and wildcards on IPv6 sockets."""
-    if isinstance(address, str):
-        return address
     host = ipaddress.ip_address(address[0].partition("%")[0])
     host = getattr(host, "ipv4_mapped", None) or host
     return "" if host.is_unspecified else str(host), address[1]
 
 
 def _get_local_address(descriptor: int) -> Address | None:
-    """Return the address to which a stream socket is bound, or None for any other descriptor."""
+    """Return the address to which a TCP socket is bound, or None for any other descriptor."""
     try:
         wrapper = socket.socket(fileno=descriptor)
     except OSError:
         return None
     try:
-        if wrapper.type != socket.SOCK_STREAM:
-            return None
-        name = wrapper.getsockname()
-        if wrapper.family in {socket.AF_INET, socket.AF_INET6}:
-            return _normalize(name[:2])
-        return name if isinstance(name, str) else None
+        is_tcp = wrapper.type == socket.SOCK_STREAM and wrapper.family in {socket.AF_INET, socket.AF_INET6}
+        return _normalize(wrapper.getsockname()[:2]) if is_tcp else None
     except OSError:
         return None
     finally:
@@ -149,7 +143,7 @@ def _drop_inherited_sockets() -> None:
     try:
         for descriptor in descriptors:
             address = _get_local_address(descriptor)
-            if address in addresses or (isinstance(address, tuple) and ("", address[1]) in addresses):
+            if address in addresses or (address is not None and ("", address[1]) in addresses):
                 _replace_with_null(descriptor)
     finally:
         socket.setdefaulttimeout(default_timeout)

@@ -42,15 +42,10 @@ def open_user_directory() -> Path:
             raise
         break
     else:
-        directory = get_temporary_directory()
+        directory = Path(tempfile.gettempdir()) / f"gossiper-{os.geteuid()}"
         directory.mkdir(mode=0o700, exist_ok=True)
     check_private(directory, forbidden_mode=0o077)
     return directory
-
-
-def get_temporary_directory() -> Path:
-    """Return the user's directory for temporary files. It may not exist, and another user may have created it."""
-    return Path(tempfile.gettempdir()) / f"gossiper-{os.geteuid()}"
 
 
 def check_private(path: Path, *, forbidden_mode: int) -> None:

@@ -1,6 +1,6 @@
 """The operator interfaces of repair: the ``antientropy.v1.RepairAdminService`` and the data for the status page.
 
-Register the service on the admin listener only.
+Add the service to a member's port with ``gossiper.add_service(RepairAdmin(service).register)``.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ async def _abort_on_error(context: Context) -> AsyncIterator[None]:
 class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
     """The gRPC service through which ``nodetool`` controls a :class:`RepairService`.
 
-    Every call over the network needs the secret or an operator's certificate.
-    With ``plaintext``, register it on a server that only operators can reach, and not on the server that peers use.
+    Every call needs the secret, or the certificate of an operator or a node. With ``plaintext``, anyone who can reach
+    the port is trusted.
 
     Args:
         service: The repair service to administer.
@@ -83,14 +83,14 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         >>> async def main():
         ...     membership = FixedMembership("127.0.0.1:7100", [])
         ...     async with RepairService({"orders": MemoryRowStore()}, membership) as service:
-        ...         server = new_server(calls_max=100)
-        ...         address = await listen(server, "0", service.credentials)  # a Unix socket
+        ...         server = new_server(calls_max=100, tls=service.credentials)
+        ...         address = await listen(server, "127.0.0.1:0", service.credentials)
         ...         RepairAdmin(service).register(server)
         ...         await server.start()
         ...         print(f"nodetool can connect to {address}")
         ...         await server.stop(None)
         >>> asyncio.run(main())
-        nodetool can connect to unix:...
+        nodetool can connect to 127.0.0.1:...
     """
 
     def __init__(self, service: RepairService, scheduler: RepairScheduler | None = None) -> None:

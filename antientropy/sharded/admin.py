@@ -21,7 +21,7 @@ from antientropy.repair.service import RepairService
 from antientropy.sharded.core.placement import PARTITION_RANGES, PARTITIONS, partition_of
 from antientropy.sharded.core.roster import LISTED_STATES, Member, PartitionState, Roster
 from antientropy.sharded.handoff import HandoffStatus
-from antientropy.sharded.ring import DIGEST_KEY
+from antientropy.sharded.ring import DIGEST_KEY, JOINING_KEY
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
 from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
@@ -29,8 +29,6 @@ from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
 from peerkit.rpc.admission import require_operator
 
-#: The gossip key that is "1" while a member that has started or lost rows is filling, and otherwise "0".
-JOINING_KEY: Final = "antientropy.joining"
 #: The interval between the progress updates of a decommission or a cleanup.
 _UPDATE_INTERVAL_SECONDS: Final = 0.25
 _STATE_NUMBERS: Final = {

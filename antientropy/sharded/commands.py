@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from antientropy.errors import ClusterError
 from antientropy.sharded.core.quorum import count_majority
@@ -18,8 +19,10 @@ from antientropy.sharded.handoff import Handoff
 from antientropy.sharded.ring import REMOVED_MESSAGE, Ring
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, LeaveReport, Status
-from gossiper.admin import Application
 from peerkit.logs import get_logger
+
+if TYPE_CHECKING:
+    from gossiper.admin import Application
 
 logger = get_logger(__name__)
 

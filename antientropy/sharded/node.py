@@ -28,7 +28,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import grpc.aio
 
@@ -43,12 +43,10 @@ from antientropy.limits import (
     REQUEST_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from antientropy.repair.admin import build_repair_overview
 from antientropy.repair.auto_repair import RepairScheduler
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.rpc.transport import PeerTransport
 from antientropy.repair.service import RepairService
-from antientropy.sharded.admin import RingAdmin, ShardedGossipAdmin, ShardedRepairAdmin, build_ring_overview
 from antientropy.sharded.commands import Commands
 from antientropy.sharded.coordinator import Coordinator
 from antientropy.sharded.core.placement import partition_of
@@ -61,29 +59,22 @@ from antientropy.sharded.reporter import INITIAL_VALUES, Reporter
 from antientropy.sharded.ring import Ring
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, DeliveryError, GossipError, LeaveReport
-from gossiper.admin import Application
 from peerkit.logs import LogLimiter, get_logger
-from peerkit.rpc.admission import OnMalformed
-from peerkit.rpc.channels import ListenError, listen, new_server, stop_server
-from peerkit.rpc.health import add_health_and_reflection
-from peerkit.tls.credentials import is_loopback
-from peerkit.tls.identity import OPERATOR
+from peerkit.rpc.admission import ADMIN_SERVICES
+from peerkit.rpc.channels import ListenError
+from peerkit.rpc.lazy import add_lazy_service
 from peerkit.tls.settings import copy_security_settings, list_choices
+
+if TYPE_CHECKING:
+    from gossiper.admin import Application
 
 logger = get_logger(__name__)
 
-#: The maximum number of concurrent calls from operators.
-_ADMIN_CALLS_MAX: Final = 64
 #: The longest time that the status page waits for the data of a section.
 _OVERVIEW_TIMEOUT_SECONDS: Final = 30.0
 #: The pause after each step of a background task, in gossip intervals. It lets a burst of changes be handled together.
 _PAUSE_INTERVALS: Final = 0.1
 _REQUEST_TIMEOUT_SECONDS_MAX: Final = 3_600
-_ADMIN_SERVICE_NAMES: Final = (
-    "gossiper.v1.GossipAdminService",
-    "antientropy.v1.RepairAdminService",
-    "antientropy.v1.RingAdminService",
-)
 
 
 class ShardedNode:
@@ -110,11 +101,8 @@ class ShardedNode:
         config: The repair settings. The history is kept in the gossiper's data directory unless ``data_dir`` is set.
         schedule: The settings of the periodic repairs. By default, every partition is repaired once an hour. If they
             are disabled, a node that was down does not catch up by itself either.
-        listen_admin: The ``host:port`` for ``nodetool``, or None for no listener. A bare port number selects a local
-            socket that only the current user can open.
         listen_web: The ``host:port`` of the status page and the metrics, or None for no listener.
         application: The application's hook for leaving and draining.
-        on_malformed: A function that receives the method name of each request to ``listen_admin`` that is malformed.
         transport: A replacement for the gRPC transport between nodes, for tests.
         random: The source of randomness, for tests.
         clock: A function that returns the current time in seconds since the epoch.
@@ -125,7 +113,6 @@ class ShardedNode:
         keyspace: The name of the store.
         repair_service: The repair service.
         scheduler: The repair scheduler.
-        admin_address: The address of the administration listener once the node has started, or None.
         web_address: The address of the status page once the node has started, or None.
 
     Raises:
@@ -155,10 +142,8 @@ class ShardedNode:
         keyspace: str = "default",
         config: RepairConfig | None = None,
         schedule: SchedulerSettings | None = None,
-        listen_admin: str | None = None,
         listen_web: str | None = None,
         application: Application | None = None,
-        on_malformed: OnMalformed = lambda _method: None,
         transport: PeerTransport | None = None,
         random: Random | None = None,
         clock: Callable[[], float] = time.time,
@@ -167,10 +152,9 @@ class ShardedNode:
         self.gossiper: Final = gossiper
         self.store: Final = store
         self.keyspace: Final = keyspace
-        self.admin_address: str | None = None
         self.web_address: str | None = None
-        self._listen_admin, self._listen_web = listen_admin, listen_web
-        self._application, self._on_malformed = application, on_malformed
+        self._listen_web = listen_web
+        self._application = application
         # Dropping a partition can take seconds, and must delay neither a commit nor the reply to a peer's roster.
         self._executors = [ThreadPoolExecutor(1, f"antientropy {name}") for name in ("roster", "cleanup", "commit")]
         roster_executor, cleanup_executor, commit_executor = self._executors
@@ -209,6 +193,7 @@ class ShardedNode:
             ExchangeRoster=exchange.handle, Read=replica.read, Write=replica.write
         )
         gossiper.add_service(service.register)
+        gossiper.add_service(self._add_admin_services)
         gossiper.add_metadata(INITIAL_VALUES)
 
     # --- lifecycle ---
@@ -221,18 +206,18 @@ class ShardedNode:
         await self.stop()
 
     async def start(self) -> None:
-        """Join the cluster and start the listeners, without waiting for any partition. A failure stops everything.
+        """Join the cluster and start serving, without waiting for any partition. A failure stops everything.
 
         Raises:
             GossipError: The gossiper could not start.
-            ClusterError: A listener's address is not available, the cluster has another replication factor, or the
+            ClusterError: The page's address is not available, the cluster has another replication factor, or the
                 store belongs to another node, has rows from outside the cluster, or was removed from it.
             StoreError: The store failed.
         """
         try:
             await self._start_replica()
             await self._start_tasks()
-            await self._start_listeners()
+            self._start_page()
         except BaseException:
             await self.stop()
             raise
@@ -598,47 +583,28 @@ class ShardedNode:
 
     # --- listeners ---
 
-    def register_admin(self, server: grpc.aio.Server) -> None:
-        """Add the services that ``nodetool`` uses to the application's own server, instead of using ``listen_admin``.
+    def _add_admin_services(self, server: grpc.aio.Server) -> None:
+        for name in ADMIN_SERVICES:
+            # The port opens before the roster is loaded, and until then a removal would bypass the roster's checks.
+            add_lazy_service(server, name, self._register_admin, lambda: self._commands.is_started)
 
-        Args:
-            server: A server that has not been started yet. The services require the secret or an operator's
-                certificate. With ``plaintext``, make sure that only operators can reach the server.
-        """
+    def _register_admin(self, server: grpc.aio.Server) -> None:
+        from antientropy.sharded.admin import RingAdmin, ShardedGossipAdmin, ShardedRepairAdmin  # noqa: PLC0415 - lazy
+
         ShardedGossipAdmin(self, self._application).register(server)
         ShardedRepairAdmin(self, self.repair_service, self.scheduler).register(server)
         RingAdmin(self).register(server)
 
-    async def _start_listeners(self) -> None:
-        try:
-            if self._listen_admin is not None:
-                self.admin_address = await self._serve_admin(self._listen_admin)
-        except (ListenError, ValueError) as error:
-            raise ClusterError(f"listen_admin: {error}") from None
+    def _start_page(self) -> None:
         try:
             if self._listen_web is not None:
                 self.web_address = self._serve_page(self._listen_web)
         except (ListenError, ValueError) as error:
             raise ClusterError(f"listen_web: {error}") from None
 
-    async def _serve_admin(self, address: str) -> str:
-        config = self.gossiper.config
-        tls, host = self.gossiper.credentials, address.rpartition(":")[0].strip("[]")
-        if tls is None and host and not is_loopback(host):
-            logger.warning(
-                "listen_admin is %s in plaintext, so anyone who can connect can administer this node; set a secret, or "
-                "listen on 127.0.0.1",
-                address,
-            )
-        server = new_server(calls_max=_ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,), on_malformed=self._on_malformed)
-        self.register_admin(server)
-        add_health_and_reflection(server, self.gossiper.not_ready_reason, *_ADMIN_SERVICE_NAMES)
-        bound_address = await listen(server, address, tls)
-        await server.start()
-        self._exit_stack.push_async_callback(stop_server, server, config.shutdown_grace_seconds)
-        return bound_address
-
     def _serve_page(self, address: str) -> str:
+        from antientropy.repair.admin import build_repair_overview  # noqa: PLC0415 - as below
+        from antientropy.sharded.admin import build_ring_overview  # noqa: PLC0415 - as below
         from gossiper.web import WebPage  # noqa: PLC0415 - saves memory when the page is disabled
         from peerkit.http import WebListener  # noqa: PLC0415 - saves memory when the page is disabled
 

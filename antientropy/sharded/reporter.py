@@ -11,10 +11,9 @@ from typing import Final
 from antientropy.errors import StoreClosedError
 from antientropy.gossip import publish_changes
 from antientropy.repair.service import RepairService
-from antientropy.sharded.admin import JOINING_KEY
 from antientropy.sharded.handoff import Handoff, HandoffStatus
 from antientropy.sharded.replica import LocalReplica
-from antientropy.sharded.ring import DIGEST_KEY, Ring
+from antientropy.sharded.ring import DIGEST_KEY, JOINING_KEY, Ring
 from antientropy.stores.base import RowStore
 from gossiper import AsyncGossiper, GossipError
 from peerkit.logs import LogLimiter, get_logger

@@ -45,6 +45,8 @@ logger = get_logger(__name__)
 
 #: The gossip key under which a member publishes the digest of its roster.
 DIGEST_KEY: Final = "antientropy.roster"
+#: The gossip key that is "1" while a member that has started or lost rows is filling, and otherwise "0".
+JOINING_KEY: Final = "antientropy.joining"
 #: The metadata entries that hold the roster, and the host ID of the member to which the store belongs.
 ROSTER_KEY: Final = "roster"
 HOST_ID_KEY: Final = "host_id"

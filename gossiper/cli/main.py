@@ -71,7 +71,7 @@ def _parse_endpoint_option(ctx: click.Context, param: click.Parameter, text: str
 @gossiper.command(
     epilog="""\b
 Examples:
-  gossiper run --cluster-name demo --listen 127.0.0.1:7000 --admin 7199
+  gossiper run --cluster-name demo --listen 127.0.0.1:7000
   gossiper run --cluster-name demo --listen 127.0.0.1:0 --seed 127.0.0.1:7000
   gossiper run --config node.toml --output json | jq .event
 
@@ -153,12 +153,6 @@ A configuration file can contain any setting of gossiper.GossipConfig:
     metavar="NAME",
     help="Also serve the page under this host name. May be repeated.",
 )
-@click.option(
-    "--admin",
-    metavar="[HOST:]PORT",
-    callback=_parse_endpoint_option,
-    help="Admin address for nodetool. With only a port, access is limited to the current user.",
-)
 @log_options("warning")
 @output_option
 @click.pass_context
@@ -167,7 +161,6 @@ def run(
     /,
     *,
     file: Path | None,
-    admin: str | None,
     web: str | None,
     log_level: str,
     log_format: str,
@@ -185,7 +178,7 @@ def run(
     )
     from gossiper.cli.run import run_member  # noqa: PLC0415 - importing gRPC would slow down --help
 
-    run_member(config, admin=admin, web=web, as_json=output == "json")
+    run_member(config, web=web, as_json=output == "json")
 
 
 def load_config(file: Path | None, options: Mapping[str, Any], option_names: Mapping[str, str]) -> GossipConfig:

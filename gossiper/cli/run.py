@@ -8,37 +8,28 @@ import os
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from typing import Any, Final
 
-from gossiper.admin import GossipAdmin
 from gossiper.config import GossipConfig
-from gossiper.core.model.endpoints import is_port, parse_endpoint
 from gossiper.errors import LifecycleError, LocalStateError, NotRunningError
 from gossiper.member.gossiper import AsyncGossiper
 from gossiper.member.reports import event_to_dict
 from peerkit.cli import format_json_line
 from peerkit.logs import escape_unprintable, format_rfc3339, get_logger
-from peerkit.rpc.channels import ListenError, listen, new_server, stop_server
-from peerkit.rpc.health import add_health_and_reflection
-from peerkit.tls.credentials import is_loopback
-from peerkit.tls.identity import OPERATOR
+from peerkit.rpc.channels import ListenError
 
-#: The maximum number of concurrent admin RPCs.
-ADMIN_CALLS_MAX: Final = 16
 #: How long to wait after shutdown for the remaining events to be written to standard output.
 OUTPUT_GRACE_SECONDS: Final = 3.0
 
 logger = get_logger(__name__)
 
 
-def run_member(config: GossipConfig, *, admin: str | None, web: str | None, as_json: bool) -> None:
+def run_member(config: GossipConfig, *, web: str | None, as_json: bool) -> None:
     """Run a member until it stops by itself or the process receives SIGINT or SIGTERM.
 
     Args:
         config: The settings of the member.
-        admin: The ``[host:]port`` of the admin server, or None to disable it.
         web: The ``[host:]port`` of the status page, or None to disable it.
         as_json: If True, events are printed as JSON instead of text.
 
@@ -46,10 +37,10 @@ def run_member(config: GossipConfig, *, admin: str | None, web: str | None, as_j
         GossipError: The member failed to start or was removed from the cluster.
         BrokenPipeError: The reader of standard output closed the pipe.
     """
-    asyncio.run(_run(AsyncGossiper(config), admin, web, EventWriter(as_json=as_json)))
+    asyncio.run(_run(AsyncGossiper(config), web, EventWriter(as_json=as_json)))
 
 
-async def _run(member: AsyncGossiper, admin: str | None, web: str | None, output: EventWriter) -> None:
+async def _run(member: AsyncGossiper, web: str | None, output: EventWriter) -> None:
     stop_tasks: list[asyncio.Task[None]] = []
 
     def on_signal(signal_number: int) -> None:
@@ -59,54 +50,26 @@ async def _run(member: AsyncGossiper, admin: str | None, web: str | None, output
 
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signal_number, on_signal, signal_number)
-    async with _serve_admin(member, admin) as admin_endpoint:
-        page_url = _serve_page(member, web)
-        if stop_tasks:
-            return
-        try:
-            await member.start()
-        except NotRunningError:  # a signal arrived during startup
-            return
-        print_task = asyncio.create_task(_print_events(member, {"admin": admin_endpoint, "web": page_url}, output))
-        stop_waiter = asyncio.create_task(member.wait_stopped())
-        await asyncio.wait({print_task, stop_waiter}, return_when=asyncio.FIRST_COMPLETED)
-        await member.stop()
-        await stop_waiter
-        try:
-            async with asyncio.timeout(OUTPUT_GRACE_SECONDS):
-                await print_task
-        except TimeoutError:
-            # The reader is not consuming output. A normal exit would wait forever for the writer thread.
-            os._exit(0 if member.failure is None else 1)
+    page_url = _serve_page(member, web)
+    if stop_tasks:
+        return
+    try:
+        await member.start()
+    except NotRunningError:  # a signal arrived during startup
+        return
+    print_task = asyncio.create_task(_print_events(member, page_url, output))
+    stop_waiter = asyncio.create_task(member.wait_stopped())
+    await asyncio.wait({print_task, stop_waiter}, return_when=asyncio.FIRST_COMPLETED)
+    await member.stop()
+    await stop_waiter
+    try:
+        async with asyncio.timeout(OUTPUT_GRACE_SECONDS):
+            await print_task
+    except TimeoutError:
+        # The reader is not consuming output. A normal exit would wait forever for the writer thread.
+        os._exit(0 if member.failure is None else 1)
     if member.failure is not None:
         raise LifecycleError(member.failure)
-
-
-@asynccontextmanager
-async def _serve_admin(member: AsyncGossiper, endpoint: str | None) -> AsyncIterator[str | None]:
-    """Run the admin server for nodetool and yield its bound address, or None if ``endpoint`` is None."""
-    if endpoint is None:
-        yield None
-        return
-    tls = member.credentials
-    if tls is None and not is_port(endpoint) and not is_loopback(parse_endpoint(endpoint)[0]):
-        logger.warning(
-            "--admin %s is reachable from other machines, so anyone there can remove nodes without authentication; "
-            "use a secret, or specify only a port",
-            endpoint,
-        )
-    server = new_server(calls_max=ADMIN_CALLS_MAX, tls=tls, roles=(OPERATOR,))
-    GossipAdmin(member).register(server)
-    add_health_and_reflection(server, member.not_ready_reason, "gossiper.v1.GossipAdminService")
-    try:
-        bound_endpoint = await listen(server, endpoint, tls)
-    except ListenError as error:
-        raise LocalStateError(str(error)) from None
-    await server.start()
-    try:
-        yield bound_endpoint
-    finally:
-        await stop_server(server, 0.0)
 
 
 def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
@@ -125,11 +88,11 @@ def _serve_page(member: AsyncGossiper, address: str | None) -> str | None:
 # -- event output -----------------------------------------------------------------------------------------------------
 
 
-async def _print_events(member: AsyncGossiper, listeners: Mapping[str, str | None], output: EventWriter) -> None:
+async def _print_events(member: AsyncGossiper, page_url: str | None, output: EventWriter) -> None:
     events = member.events()
     start_fields = {"event": "started", "endpoint": member.endpoint, "cluster_name": member.config.cluster_name}
     identity = {"generation": member.generation, "host_id": member.host_id}
-    await output.write_event({**start_fields, **identity, **listeners})
+    await output.write_event({**start_fields, **identity, "web": page_url})
     async for event in events:
         await output.write_event(event_to_dict(event))
     if member.failure is None:  # after a failure, the last event has already reported the stop

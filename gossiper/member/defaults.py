@@ -8,32 +8,22 @@ ports, and reject each other.
 from __future__ import annotations
 
 import os
-import zlib
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 from gossiper.config import GossipConfig
 from gossiper.core.model.endpoints import LOOPBACK, Networks, expand_port_range
 from gossiper.errors import ConfigError
 from gossiper.member.arguments import reject_type
+from peerkit.port_ranges import choose_ports
 from peerkit.tls.settings import list_choices
-
-#: The ports from which ranges are chosen. They are below the ephemeral ports of Linux (32768) and macOS (49152), which
-#: outgoing connections take at random, and below the node ports of Kubernetes (30000).
-DEFAULT_PORTS: Final = range(16_384, 24_576)
-#: The size of a range, and therefore the maximum number of processes on one machine.
-PORTS_PER_CLUSTER: Final = 64
 
 
 def choose_port_range(cluster_name: str, user_id: int = 0) -> str:
-    """Return the loopback ports of a cluster, as ``host:first-last``. All versions must agree on the result.
-
-    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart.
-    """
-    first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
-    first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
-    return f"127.0.0.1:{first_port}-{first_port + PORTS_PER_CLUSTER - 1}"
+    """Return the loopback ports of a cluster, as ``host:first-last``."""
+    ports = choose_ports(cluster_name, user_id)
+    return f"127.0.0.1:{ports[0]}-{ports[-1]}"
 
 
 def resolve_config(config: object, settings: Mapping[str, Any]) -> GossipConfig:

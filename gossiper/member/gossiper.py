@@ -33,6 +33,7 @@ from gossiper.member.base import GossiperBase
 from gossiper.member.defaults import resolve_config
 from gossiper.member.direct_calls import DirectCalls
 from gossiper.member.jobs import TaskJobs, ThreadJobs, build_schedule
+from gossiper.member.lazy_admin import add_admin_service
 from gossiper.member.protocol_loop import (
     ProtocolLoop,
     check_not_forked,
@@ -139,7 +140,8 @@ class AsyncGossiper(GossiperBase):
         self._application_loop: asyncio.AbstractEventLoop
         self._services: list[Callable[[grpc.aio.Server], None]] = []
         register_services = functools.partial(self._register_services, is_relayed=own_thread)
-        runner = ProtocolRunner(config, services=[register_services], transport=transport, clock=clock, metrics=metrics)
+        services = (register_services, functools.partial(add_admin_service, self))
+        runner = ProtocolRunner(config, services=services, transport=transport, clock=clock, metrics=metrics)
         if own_thread:
             runner.watchdog = ApplicationWatchdog(min(1.0, max(0.1, config.acceptable_pause_seconds / 3)))
         calls = DirectCalls(runner, lambda: self._application_loop)

@@ -80,7 +80,8 @@ _CALL_CONNECT_MS: Final = 3_000
 CONNECTION_IDLE_MS: Final = 120_000
 _SERVER_OPTIONS: Final = {
     "max_connection_idle_ms": CONNECTION_IDLE_MS,
-    **CONNECTION_AGE_OPTIONS,
+    # An old connection takes no new calls, but has no grace limit, which would cancel a long `nodetool repair`.
+    "max_connection_age_ms": CONNECTION_AGE_OPTIONS["max_connection_age_ms"],
     # Keep this at 100 or more, because the first burst arrives before the peer learns the setting.
     # Load is shed by the limit on concurrent calls instead.
     "max_concurrent_streams": 256,

@@ -367,7 +367,6 @@ class AsyncKeyValueClient:
         ...     replication_factor=1,
         ...     listen_peers="127.0.0.1:0",
         ...     listen_clients="127.0.0.1:0",
-        ...     listen_admin="127.0.0.1:0",
         ... )
         >>> async def main():
         ...     async with KvStoreNode(config) as node, AsyncKeyValueClient(node.addresses.clients) as client:

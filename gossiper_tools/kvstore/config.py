@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 #: The default ports, which are the same as Cassandra's.
 PEERS_PORT: Final = 7000
 CLIENTS_PORT: Final = 9042
-ADMIN_PORT: Final = 7199
 #: The default port of the web page that `kvstore cluster` serves.
 WEB_PORT: Final = 7300
 
@@ -60,10 +59,8 @@ class KvStoreConfig:
     Args:
         data_dir: The directory for the rows, the gossip generation and the host ID. It is created if necessary.
         cluster_name: The name of the cluster. Nodes with a different name are rejected.
-        listen_peers: The ``host:port`` to listen on for other nodes. Port 0 selects a free port.
+        listen_peers: The ``host:port`` to listen on for peers and nodetool. Port 0 selects a free port.
         listen_clients: The ``host:port`` to listen on for clients.
-        listen_admin: The ``host:port`` to listen on for nodetool. A port without a host selects a Unix socket that
-            only the same user can access.
         listen_web: The ``[host:]port`` on which to serve the status page and ``/metrics``, or None to disable both.
         web_hosts: Further host names under which ``listen_web`` may be requested, such as that of a reverse proxy.
         advertise: The address at which other nodes reach this one, if it differs from ``listen_peers``.
@@ -107,15 +104,9 @@ class KvStoreConfig:
     )
     cluster_name: str = _setting(CLUSTER_NAME, "NAME", "Name of the cluster. Nodes with another name are rejected.")
     listen_peers: str = _setting(
-        f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "Address to listen on for other nodes. Port 0 selects a free port."
+        f"127.0.0.1:{PEERS_PORT}", "HOST:PORT", "Address for other nodes and nodetool. Port 0 selects a free port."
     )
     listen_clients: str = _setting(f"127.0.0.1:{CLIENTS_PORT}", "HOST:PORT", "Address to listen on for clients.")
-    listen_admin: str = _setting(
-        str(ADMIN_PORT),
-        "[HOST:]PORT",
-        "Address to listen on for nodetool. A port without a host selects a Unix socket that only the same user "
-        "can access.",
-    )
     listen_web: str | None = _setting(
         None, "[HOST:]PORT", "Serve a status page and /metrics at http://127.0.0.1:PORT/."
     )
@@ -210,9 +201,9 @@ class KvStoreConfig:
     def _find_listener_errors(self) -> list[str]:
         errors = []
         keys_by_endpoint: dict[str, str] = {self.listen_peers: "listen_peers"}  # GossipConfig validates listen_peers.
-        for key in ("listen_clients", "listen_admin", "listen_web"):
+        for key in ("listen_clients", "listen_web"):
             address: str | None = getattr(self, key)
-            if address is None or (key in {"listen_admin", "listen_web"} and is_port(address)):
+            if address is None or (key == "listen_web" and is_port(address)):
                 continue
             try:
                 endpoint = canonical_endpoint(address)

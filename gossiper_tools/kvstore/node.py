@@ -18,7 +18,7 @@ from typing import Self
 from antientropy import AntiEntropyError, ClusterError, LmdbRowStore, ShardedNode, StoreError
 from antientropy.errors import StoreInUseError
 from gossiper import AsyncGossiper, GossipError
-from gossiper.core.model.endpoints import canonical_endpoint, is_port
+from gossiper.core.model.endpoints import canonical_endpoint
 from gossiper_tools.kvstore import metrics
 from gossiper_tools.kvstore.config import KEYSPACE, KvStoreConfig
 from gossiper_tools.kvstore.errors import StartError
@@ -37,15 +37,13 @@ class NodeAddresses:
     """The addresses that a running node listens on, with the ports that were actually bound.
 
     Attributes:
-        peers: The ``host:port`` that other nodes connect to.
+        peers: The ``host:port`` that other nodes and nodetool connect to.
         clients: The ``host:port`` of the client listener.
-        admin: The address of the listener for nodetool.
         web: The ``host:port`` of the status page, or None if it is disabled.
     """
 
     peers: str
     clients: str
-    admin: str
     web: str | None = None
 
 
@@ -73,7 +71,6 @@ class KvStoreNode:
         ...     replication_factor=1,
         ...     listen_peers="127.0.0.1:0",
         ...     listen_clients="127.0.0.1:0",
-        ...     listen_admin="127.0.0.1:0",
         ... )
         >>> async def main():
         ...     async with KvStoreNode(config) as node:
@@ -124,7 +121,7 @@ class KvStoreNode:
             raise
 
     async def _start(self, on_locked: Callable[[], None]) -> None:
-        config, admin = self.config, self.config.listen_admin
+        config = self.config
         self.store = await self._open_store()
         self._exit_stack.callback(self.store.close)
         on_locked()
@@ -140,16 +137,14 @@ class KvStoreNode:
             keyspace=KEYSPACE,
             config=config.repair_config(),
             schedule=config.scheduler_settings(),
-            listen_admin=admin if is_port(admin) else canonical_endpoint(admin),
             listen_web=config.listen_web,
             application=self._service,
-            on_malformed=self._count_malformed,
         )
         await self._exit_stack.enter_async_context(sharded)
 
-        peers, clients, admin = self.gossiper.endpoint, await self._serve_clients(), sharded.admin_address or ""
-        self.addresses = NodeAddresses(peers, clients, admin, sharded.web_address)
-        _log.info("started: peers %s, clients %s, admin %s, %d rows", peers, clients, admin, self.store.row_count)
+        peers, clients = self.gossiper.endpoint, await self._serve_clients()
+        self.addresses = NodeAddresses(peers, clients, sharded.web_address)
+        _log.info("started: peers %s, clients %s, %d rows", peers, clients, self.store.row_count)
 
     async def _open_store(self) -> LmdbRowStore:
         config = self.config

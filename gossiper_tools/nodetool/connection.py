@@ -16,12 +16,16 @@ from antientropy.v1 import admin_pb2 as repair_pb2
 from antientropy.v1.admin_pb2_grpc import RepairAdminServiceStub, RingAdminServiceStub
 from gossiper.v1 import admin_pb2 as gossip_pb2
 from gossiper.v1.admin_pb2_grpc import GossipAdminServiceStub
-from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError, UnsupportedServiceError
+from gossiper_tools.nodetool.errors import (
+    ExitStatus,
+    NodetoolError,
+    UnreachableError,
+    UnsupportedServiceError,
+    WrongClusterError,
+)
 from gossiper_tools.nodetool.render import to_single_line
 from peerkit.rpc.blocking_channel import open_blocking_channel
 from peerkit.rpc.failures import Cause, classify_failure, describe_connection_error
-from peerkit.rpc.unix_socket import is_listening, socket_path
-from peerkit.tls.errors import TlsError
 from peerkit.tls.settings import SecuritySettings, load_credentials
 
 #: The maximum response size. gRPC's default is 4 MiB, but a view of 100,000 endpoints with ten values each is 40 MB.
@@ -46,30 +50,20 @@ class UpdateStream(Protocol[_UpdateT_co]):
 
 
 class NodeClient:
-    """A client for a node's admin listener. Each call has the deadline given by ``--timeout``.
+    """A client for a node's admin services. Each call has the deadline given by ``--timeout``.
 
     Calls raise :class:`UnreachableError` if the node is not listening, not ready or not responding,
     :class:`UnsupportedServiceError` if it lacks the service, and :class:`NodetoolError` if it reports a failure.
     """
 
-    def __init__(self, host: str, port: int, timeout_seconds: float, security: SecuritySettings) -> None:
-        path = socket_path(port)
-        try:
-            use_unix_socket = not host and is_listening(path)
-        except PermissionError as error:
-            raise NodetoolError(
-                f"cannot trust the local socket: {error}; remove it and restart the node, or use -h to connect over TCP"
-            ) from None
+    def __init__(
+        self, host: str, port: int, timeout_seconds: float, security: SecuritySettings, cluster: str | None = None
+    ) -> None:
+        self._cluster = cluster
         self.address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
         self.timeout_seconds = timeout_seconds
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX)]
-        if use_unix_socket:
-            self._channel = grpc.insecure_channel(f"unix:{path}", options=options)
-        else:
-            try:
-                self._channel = open_blocking_channel(self.address, load_credentials(security), options)
-            except TlsError as error:
-                raise NodetoolError(str(error), ExitStatus.USAGE) from None
+        self._channel = open_blocking_channel(self.address, load_credentials(security), options)
         self._gossip = GossipAdminServiceStub(self._channel)
         self._repair = RepairAdminServiceStub(self._channel)
         self._ring = RingAdminServiceStub(self._channel)
@@ -81,8 +75,16 @@ class NodeClient:
         self._channel.close()
 
     def query(self, method: str, **fields: Any) -> Any:
-        """Call a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``, and return its response."""
-        return self._call(self._gossip, "gossip", method, 0.0, fields)
+        """Return the response of a read-only ``GossipAdminService`` method, such as ``GetNodeInfo``.
+
+        Raises:
+            WrongClusterError: The response is the view of another cluster. Clusters can share ports and credentials.
+        """
+        response = self._call(self._gossip, "gossip", method, 0.0, fields)
+        if method == "GetClusterView" and self._cluster not in {None, response.cluster_name}:
+            message = f"{self.address} is a member of {response.cluster_name!r}, not of {self._cluster!r}"
+            raise WrongClusterError(message, ExitStatus.USAGE)
+        return response
 
     def execute(self, method: str, wait_seconds: float = 0.0, **fields: Any) -> Any:
         """Call a ``GossipAdminService`` method that performs an action, as in ``node.execute("Drain")``.
@@ -231,7 +233,7 @@ class NodeClient:
         return True
 
     def _has_gossip_service(self) -> bool:
-        """Return False if the port lacks the gossip admin service, which means that it is not an admin port."""
+        """Return False if the port lacks the gossip admin service, which means that it is not a gossip port."""
         try:
             self.query("GetNodeInfo")
         except UnsupportedServiceError:
@@ -269,7 +271,7 @@ class NodeClient:
                 service in {"repair", _RING_SERVICE} and not self._has_gossip_service()
             )
             hint = ", because it is not a node of a sharded cluster" if service == _RING_SERVICE else ""
-            hint = "; specify its admin port with -p" if is_wrong_port else hint
+            hint = "; specify its gossip port with -p" if is_wrong_port else hint
             raise UnsupportedServiceError(f"the node at {node} does not support {service}{hint}") from None
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             message = f"no response from {node} within {self.timeout_seconds:g} s (see --timeout)"

@@ -46,6 +46,10 @@ class UnreachableError(NodetoolError):
         super().__init__(message, ExitStatus.UNREACHABLE)
 
 
+class WrongClusterError(NodetoolError):
+    """The node belongs to another cluster than the one that ``--cluster`` names."""
+
+
 class UnsupportedServiceError(NodetoolError):
     """The node does not implement the service, for example because it runs gossip without repair."""
 

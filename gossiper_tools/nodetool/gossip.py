@@ -22,7 +22,7 @@ def reloadseeds(options: Options) -> None:
 
     If a source cannot be read, the node keeps that source's previous seeds, and the exit status is 4.
     """  # noqa: DOC501 - This docstring is the --help text.
-    with connect(options) as node:
+    with connect(options, must_be_unique=True) as node:
         response = node.execute("ReloadSeeds")
     content = {key: list(getattr(response, key)) for key in ("seeds", "added", "removed", "errors")}
     options.show(content, _format_seeds(response.seeds))

@@ -235,7 +235,7 @@ def replicas(options: Options, keyspace: str) -> None:
     Replicas with the same root hash hold the same rows. The hashes of nodes that hold different ranges always differ,
     so use 'nodetool repair --validate' for those.
     """
-    with connect(options) as node:
+    with connect(options, keyspace=keyspace) as node:
         replica = node.call_repair("DescribeReplica", keyspace=keyspace)
     content = {
         **message_to_dict(replica),

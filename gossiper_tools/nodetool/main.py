@@ -41,8 +41,8 @@ Exit status:
 Examples:
   nodetool status
   nodetool why 10.0.0.3:7000
-  nodetool -h 10.0.0.1 -p 7199 failuredetector
-  nodetool status --watch
+  nodetool -h 10.0.0.1 -p 7000 failuredetector
+  nodetool --cluster shop status --watch
   nodetool status --wait-alive 3 --wait-seconds 60
   nodetool gossipinfo --output json | jq '.endpoints[].endpoint'
   nodetool help repair

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import click
 
-from gossiper_tools.nodetool.errors import UnreachableError
+from gossiper_tools.nodetool.errors import ExitStatus, NodetoolError, UnreachableError
 from peerkit.cli import credential_options, format_examples, get_credential_options, print_result, seconds
 from peerkit.logs import format_rfc3339
 
 if TYPE_CHECKING:
     from gossiper_tools.nodetool.connection import NodeClient
 
-#: The default admin port, which is the same as Cassandra's JMX port.
-PORT_DEFAULT: Final = 7199
+#: The default gossip port of ``kvstore``.
+PORT_DEFAULT: Final = 7000
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 #: The refresh interval of ``--watch``.
 WATCH_INTERVAL_SECONDS: Final = 1.0
@@ -33,7 +33,7 @@ _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9_.-]+|[0-9A-Fa-f:.]+(%[A-Za-z0-9_.
 _COMMON_OPTIONS_HELP: Final = """
 
 \b
-For -h, -p, credentials, --timeout and --output see 'nodetool --help'."""
+For --cluster, -h, -p, credentials, --timeout, --output see 'nodetool --help'."""
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -44,7 +44,8 @@ class Options:
 
     host: str = ""
     """The host of the node, or an empty string for this machine."""
-    port: int = PORT_DEFAULT
+    port: int | None = None
+    cluster: str | None = None
     timeout_seconds: float = TIMEOUT_SECONDS_DEFAULT
     output: Literal["text", "json"] = "text"
 
@@ -83,12 +84,38 @@ class Options:
 pass_options = click.make_pass_decorator(Options, ensure=True)
 
 
-def connect(options: Options) -> NodeClient:
-    """Create a client for the node specified by ``options``. Use it as a context manager."""
+@contextmanager
+def connect(options: Options, *, keyspace: str | None = None, must_be_unique: bool = False) -> Iterator[NodeClient]:
+    """Connect to the node specified by ``options``.
+
+    Args:
+        options: The common options.
+        keyspace: The keyspace that a member found by ``--cluster`` should be able to repair, or "" for any.
+        must_be_unique: Whether the command changes the node itself, so that ``--cluster`` must not choose one.
+
+    Yields:
+        The client.
+
+    Raises:
+        NodetoolError: The credentials are invalid, or ``--cluster`` does not lead to a suitable member.
+    """
     from gossiper_tools.nodetool.connection import NodeClient  # noqa: PLC0415 - importing gRPC would slow down `--help`
+    from gossiper_tools.nodetool.discovery import find_member_port  # noqa: PLC0415
+    from peerkit.tls.errors import TlsError  # noqa: PLC0415
     from peerkit.tls.settings import SecuritySettings  # noqa: PLC0415
 
-    return NodeClient(options.host, options.port, options.timeout_seconds, SecuritySettings(**get_credential_options()))
+    security = SecuritySettings(**get_credential_options())
+    cluster, port, seconds = options.cluster, options.port, options.timeout_seconds
+    try:
+        if cluster is not None and not options.host and port is None:
+            port = find_member_port(cluster, seconds, security, keyspace=keyspace, must_be_unique=must_be_unique)
+        node = NodeClient(options.host, port or PORT_DEFAULT, seconds, security, cluster)
+    except TlsError as error:
+        raise NodetoolError(str(error), ExitStatus.USAGE) from None
+    with node:
+        if cluster is not None:
+            node.query("GetClusterView")  # This rejects a member of another cluster before the command acts on it.
+        yield node
 
 
 def _parse_host(text: str) -> str:
@@ -135,7 +162,7 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             "--port",
             type=_parse_port,
             metavar="PORT",
-            help=f"Admin port.  [default: {PORT_DEFAULT}]",
+            help=f"Gossip port.  [default: {PORT_DEFAULT}]",
             **common_kwargs,
         ),
         click.option(
@@ -143,9 +170,10 @@ def node_options(command: _F, *, hidden: bool = False) -> _F:
             "--host",
             type=_parse_host,
             metavar="HOST",
-            help="Host of the node's admin listener.  [default: this machine]",
+            help="Host of the node.  [default: this machine]",
             **common_kwargs,
         ),
+        click.option("--cluster", metavar="NAME", help="Find a local member of this cluster.", **common_kwargs),
     ):
         command = option(command)
     return command

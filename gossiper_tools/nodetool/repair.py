@@ -307,7 +307,7 @@ def repair(
     mode = select_mode(preview=preview, validate=validate, pull=pull, exit_code=exit_code)
     check_replica_options(primary_only=primary_only, hosts=hosts, datacenters=datacenters, local=local)
     token_range = build_token_range(start_token, end_token)
-    with connect(options) as node:
+    with connect(options, keyspace=keyspace, must_be_unique=pull or primary_only) as node:
         updates = node.start_repair(
             repair_timeout_seconds,
             keyspace=keyspace,

@@ -66,7 +66,7 @@ def _show_repairs(options: Options, repairs: Sequence[RepairInfo], now: float) -
 )
 def list_command(options: Options) -> None:
     """List the repairs in progress."""
-    with connect(options) as node:
+    with connect(options, keyspace="") as node:
         response = node.call_repair("ListRepairs")
     _show_repairs(options, response.repairs, response.now)
 
@@ -83,7 +83,7 @@ def list_command(options: Options) -> None:
 )
 def history(options: Options, *, limit: int) -> None:
     """List finished repairs, most recent first."""
-    with connect(options) as node:
+    with connect(options, keyspace="") as node:
         response = node.call_repair("ListHistory", limit=limit)
     _show_repairs(options, response.repairs, response.now)
 
@@ -98,7 +98,7 @@ def cancel(options: Options, *, repair_id: str, cancel_all: bool) -> None:
     """  # noqa: DOC501 - This docstring is the --help text.
     if bool(repair_id) == cancel_all:
         raise click.UsageError("specify either one repair ID or --all", click.get_current_context())
-    with connect(options) as node:
+    with connect(options, keyspace="", must_be_unique=True) as node:
         cancelled_repairs = node.call_repair("CancelRepairs", repair_id=repair_id, all=cancel_all).cancelled
     lines = [
         f"Cancelled {format_short_id(repair)} "
@@ -122,7 +122,7 @@ def summarize(options: Options, *, keyspace: str, show_all: bool) -> None:
 
     Only repairs that included all replicas of a range are counted.
     """
-    with connect(options) as node:
+    with connect(options, keyspace=keyspace) as node:
         response = node.call_repair("SummarizeRepairs", keyspace=keyspace)
     options.show(
         {"ranges": [message_to_dict(summary) for summary in response.ranges]},
@@ -151,7 +151,7 @@ def throttle(options: Options, *, bytes_per_second: float | None) -> None:
 
     A new limit takes effect immediately and lasts until the node is restarted.
     """
-    with connect(options) as node:
+    with connect(options, keyspace="", must_be_unique=bytes_per_second is not None) as node:
         if bytes_per_second is None:
             limits = node.call_repair("GetThrottle").throttle
         else:
@@ -174,7 +174,7 @@ def schedule(options: Options, *, action: str, show_all: bool) -> None:
 
     Pausing prevents new repairs from starting. Repairs in progress continue.
     """
-    with connect(options) as node:
+    with connect(options, keyspace="", must_be_unique=action in {"pause", "resume"}) as node:
         if action == "status":
             current_schedule = node.call_repair("GetSchedule", service="automatic repair").schedule
         else:

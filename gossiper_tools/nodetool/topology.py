@@ -175,7 +175,7 @@ def decommission(options: Options, *, force: bool, cancel: bool, handoff_timeout
     """  # noqa: DOC501 - This docstring is the --help text.
     if cancel and force:
         raise click.UsageError("--cancel and --force are mutually exclusive", click.get_current_context())
-    with connect(options) as node:
+    with connect(options, must_be_unique=True) as node:
         if cancel:
             response = node.call_ring("CancelDecommission", _EXCHANGE_SECONDS)
             text = "Cancelled the decommission" if response.changed else "No decommission is in progress"
@@ -216,7 +216,7 @@ def cleanup(options: Options, *, keyspace: str, handoff_timeout_seconds: float) 
     A node of a sharded cluster drops a partition automatically, as soon as all of its owners have the rows. This
     command waits for that, and shows what the node is waiting for.
     """
-    with connect(options) as node:
+    with connect(options, must_be_unique=True) as node:
         continuation = "the node continues the cleanup by itself"
         update = _follow_handoff(node, options, "Cleanup", handoff_timeout_seconds, continuation, keyspace=keyspace)
     options.show(
@@ -290,7 +290,7 @@ def drain(options: Options) -> None:
 
     Use this before an upgrade. To resume service, restart the node's process.
     """
-    with connect(options) as node:
+    with connect(options, must_be_unique=True) as node:
         response = node.execute("Drain")
     options.show({"endpoint": response.endpoint, "gossip_active": False})
 

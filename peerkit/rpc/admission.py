@@ -26,8 +26,16 @@ from google.protobuf.message import DecodeError
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.rpc.failures import TOO_MANY_CALLS
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
-from peerkit.tls.identity import OPERATOR
+from peerkit.tls.identity import NODE, OPERATOR
 
+GOSSIP_ADMIN: Final = "gossiper.v1.GossipAdminService"
+REPAIR_ADMIN: Final = "antientropy.v1.RepairAdminService"
+RING_ADMIN: Final = "antientropy.v1.RingAdminService"
+#: The services that ``nodetool`` uses, and the roles that may call them on any server.
+ADMIN_SERVICES: Final = (GOSSIP_ADMIN, REPAIR_ADMIN, RING_ADMIN)
+_ADMIN_ROLES: Final = (NODE, OPERATOR)
+#: The maximum number of cached handlers. A lazy service accepts any method name, so a caller could fill the memory.
+_METHOD_CACHE_SIZE: Final = 256
 #: The maximum number of callers' certificates to cache.
 _CERTIFICATE_CACHE_SIZE: Final = 4_096
 _RPC_KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
@@ -52,15 +60,6 @@ def _get_caller_chain(context: Any) -> tuple[bytes, ...]:
     # Do not use peer_identities(), in which a DNS name or a common name looks like a URI.
     properties = context.auth_context()
     return (*properties.get("x509_pem_cert", ()), *properties.get("x509_pem_cert_chain", ()))
-
-
-def _is_owner_socket(context: Any) -> bool:
-    """Return True if a call arrived on a private Unix socket, which ``listen`` marks with gRPC's local credentials.
-
-    The address of the peer is no proof, because a proxy may forward calls from the network to a Unix socket.
-    """
-    is_marked = b"local" in context.auth_context().get("transport_security_type", ())
-    return is_marked and context.peer().startswith("unix:")
 
 
 @lru_cache(maxsize=_CERTIFICATE_CACHE_SIZE)
@@ -94,10 +93,8 @@ class Authorizer:
         async def handle_authorized_call(request: Any, context: Any) -> Any:
             chain = _get_caller_chain(context)
             if not chain:
-                if not _is_owner_socket(context):
-                    reason = "this service requires the secret or a client certificate"
-                    await self._deny(context, reason, grpc.StatusCode.UNAUTHENTICATED)
-                return await behavior(request, context)
+                reason = "this service requires the secret or a client certificate"
+                await self._deny(context, reason, grpc.StatusCode.UNAUTHENTICATED)
             if reason := self._find_rejection(chain):
                 await self._deny(context, reason)
             task = cast("asyncio.Task[Any]", asyncio.current_task())
@@ -163,9 +160,9 @@ def require_tls(server: grpc.aio.Server, tls: Tls | None, roles: Sequence[str]) 
 def require_operator(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
     """Return a proxy for ``server`` on which to register an admin service, as with :func:`require_tls`.
 
-    Callers need the secret or an operator's certificate. Only the owner's Unix socket is exempt.
+    Callers need the secret or the certificate of an operator or a node.
     """
-    return require_tls(server, tls, (OPERATOR,))
+    return require_tls(server, tls, _ADMIN_ROLES)
 
 
 class _AuthorizingServer:
@@ -221,15 +218,17 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
 
     Args:
         calls_max: The maximum number of concurrent calls per service, so that one service cannot starve the others.
-        authorizer: The check of callers, or None for a plaintext server, which rejects all calls over TLS.
+        tls: The credentials, or None for a plaintext server, which rejects all calls over TLS.
+        roles: The roles that may call the services other than ``ADMIN_SERVICES``.
         on_malformed: A callback for counting requests that are rejected because they cannot be read or parsed.
     """
 
-    def __init__(self, calls_max: int, authorizer: Authorizer | None, on_malformed: OnMalformed) -> None:
+    def __init__(self, calls_max: int, tls: Tls | None, roles: Sequence[str], on_malformed: OnMalformed) -> None:
         self._calls_max = calls_max
         self._active_call_counts: Counter[str] = Counter()
         """The number of calls in progress for each service."""
-        self._authorizer = authorizer
+        self._authorizer = None if tls is None else Authorizer(tls, roles)
+        self._admin_authorizer = None if tls is None else Authorizer(tls, _ADMIN_ROLES)
         self._on_malformed = on_malformed
         self._log_limiter = LogLimiter()
         self._methods: dict[str, Any] = {}
@@ -246,6 +245,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         """
         name = handler_call_details.method
         if name not in self._methods and (method := await continuation(handler_call_details)) is not None:
+            if len(self._methods) >= _METHOD_CACHE_SIZE:
+                self._methods.clear()
             self._methods[name] = self._wrap_method(name, method)
         return self._methods.get(name)
 
@@ -287,11 +288,12 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
             finally:
                 self._active_call_counts[service] -= 1
 
-        return self._make_handler(method, handle_call)
+        return self._make_handler(service, method, handle_call)
 
-    def _make_handler(self, method: Any, behavior: _Behavior) -> Any:
-        if self._authorizer is not None:
-            behavior = self._authorizer.wrap(behavior)
+    def _make_handler(self, service: str, method: Any, behavior: _Behavior) -> Any:
+        authorizer = self._admin_authorizer if service.removeprefix("/") in ADMIN_SERVICES else self._authorizer
+        if authorizer is not None:
+            behavior = authorizer.wrap(behavior)
         # gRPC would read a unary request before the caller is admitted, and would not report an empty call.
         make_handler: Any = (
             grpc.stream_stream_rpc_method_handler if method.response_streaming else grpc.stream_unary_rpc_method_handler
@@ -299,7 +301,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):
         return make_handler(behavior, None, method.response_serializer)
 
     async def _admit(self, service: str, context: Any) -> None:
-        if self._authorizer is None and context.peer_identities() and not _is_owner_socket(context):
+        if self._authorizer is None and context.peer_identities():
             reason = "the server cannot check certificates; pass tls to new_server"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"access denied: {reason}")
         if self._active_call_counts[service] >= self._calls_max:

@@ -31,9 +31,8 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from peerkit.forks import initialize_grpc, register_listener, unregister_listeners
-from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, OnMalformed
+from peerkit.rpc.admission import AdmissionInterceptor, OnMalformed
 from peerkit.rpc.failures import Cause, Failure, classify_failure, format_connect_failure
-from peerkit.rpc.unix_socket import claim_socket
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.errors import TlsError
 from peerkit.tls.identity import NODE
@@ -512,8 +511,9 @@ def new_server(
         calls_max: The maximum number of concurrent calls. A single service may use three quarters of them. Further
             calls are rejected with ``RESOURCE_EXHAUSTED``.
         tls: The credentials that the server will listen with, or None for plaintext. Callers need the secret or a
-            certificate of the same cluster, unless they use the owner's Unix socket.
+            certificate of the same cluster.
         roles: The roles (``node``, ``client``, ``operator``) that may call. The holder of a secret has all of them.
+            The services of ``nodetool`` always admit nodes and operators instead.
         on_malformed: A callback that receives the full method name of each request that cannot be read or parsed.
         options: Additional gRPC options, without the ``grpc.`` prefix, such as ``max_connection_idle_ms=1000``.
 
@@ -525,9 +525,8 @@ def new_server(
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     connections_max = min(files_max // _FILE_LIMIT_DIVISOR, _CONNECTIONS_MAX) if files_max > 0 else _CONNECTIONS_MAX
     options = {"max_allowed_incoming_connections": connections_max, **options}
-    authorizer = None if tls is None else Authorizer(tls, roles)
     server = grpc.aio.server(
-        interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, authorizer, on_malformed)],
+        interceptors=[AdmissionInterceptor(calls_max * 3 // 4 or 1, tls, roles, on_malformed)],
         options=merge_options(SERVER_OPTIONS, **options),
         maximum_concurrent_rpcs=calls_max,
     )
@@ -561,12 +560,11 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
 
     Args:
         server: A server from :func:`new_server`, with the same ``tls``, that has not been started.
-        endpoint: The ``host:port`` to bind, where port 0 picks a free port. A bare port selects a Unix socket that only
-            the current user can reach.
+        endpoint: The ``host:port`` to bind, where port 0 picks a free port.
         tls: The credentials, or None for plaintext.
 
     Returns:
-        The endpoint with the port that was bound, or ``unix:PATH`` for a Unix socket.
+        The endpoint with the port that was bound.
 
     Raises:
         ListenError: If the port is in use, if the address does not belong to this machine, or if it is reachable from
@@ -575,7 +573,7 @@ async def listen(server: grpc.aio.Server, endpoint: str, tls: Tls | None) -> str
     host, _, port_text = endpoint.rpartition(":")
     port = int(port_text)
     if not host:
-        return _listen_on_unix_socket(server, port)
+        raise ListenError(f"cannot listen on {endpoint}: specify a host, such as 127.0.0.1:{port}")
     if tls is not None and server not in _authorizing_servers:
         raise ListenError("this server would not check roles or the deny list; create it with new_server(tls=...)")
     addresses = await _resolve_listen_host(host, port)
@@ -618,23 +616,6 @@ def _add_port(server: grpc.aio.Server, address: str, port: int, credentials: grp
         raise
     register_listener(server, (address, port))
     return port
-
-
-def _listen_on_unix_socket(server: grpc.aio.Server, port: int) -> str:
-    description = f"local port {port}"
-    try:
-        path = claim_socket(port)
-        register_listener(server, str(path))
-        # Local credentials change nothing on the wire. They let authorization tell this socket from any other.
-        server.add_secure_port(f"unix:{path}", grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
-        path.chmod(0o600)
-    except (OSError, RuntimeError) as error:
-        if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-            raise make_listen_error(description, error.errno) from error
-        raise ListenError(
-            f"cannot listen on {description}: {error}; specify a host, such as 127.0.0.1:{port}"
-        ) from error
-    return f"unix:{path}"
 
 
 async def stop_server(server: grpc.aio.Server, grace_seconds: float) -> None:

@@ -70,11 +70,11 @@ def load_credentials(settings: SecuritySettings) -> Tls | None:
     """
     if errors := find_type_errors(settings) or find_security_errors(settings):
         raise TlsError("; ".join(errors))
-    if settings.plaintext and (choices := set(list_choices(_read_environment())) - {"plaintext"}):
+    if settings.plaintext and (choices := set(list_choices(read_environment())) - {"plaintext"}):
         raise TlsError(f"plaintext: cannot be combined with GOSSIPER_{min(choices).upper()}; remove one of them")
     if list_choices(settings):
         return _load_choice(settings)
-    variables = _read_environment()
+    variables = read_environment()
     try:
         if errors := find_security_errors(variables):
             raise TlsError(errors[0])  # noqa: TRY301 - to name the variable
@@ -107,7 +107,7 @@ def _load_choice(settings: SecuritySettings) -> Tls | None:
     return load_user_tls()
 
 
-def _read_environment() -> SecuritySettings:
+def read_environment() -> SecuritySettings:
     """Return the settings in the environment. An empty variable counts, because it is usually a failed substitution.
 
     Raises:

@@ -61,7 +61,7 @@ def _canonical_host(host: str, text: str) -> str:
 
 
 def is_port(text: str) -> bool:
-    """Return True if ``text`` is a bare port number. Such a target refers to a node's local admin socket."""
+    """Return True if ``text`` is a bare port number."""
     return text.isascii() and text.isdigit() and int(text[:6]) <= 65535
 
 

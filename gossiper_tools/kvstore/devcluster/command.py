@@ -16,7 +16,7 @@ from typing import Final
 
 import click
 
-from gossiper_tools.kvstore.config import ADMIN_PORT, CLIENTS_PORT, PEERS_PORT, WEB_PORT
+from gossiper_tools.kvstore.config import CLIENTS_PORT, PEERS_PORT, WEB_PORT
 from gossiper_tools.kvstore.devcluster.children import ChildError
 from gossiper_tools.kvstore.devcluster.page import ClusterPage
 from gossiper_tools.kvstore.devcluster.processes import (
@@ -102,13 +102,13 @@ def _write_settings(node: LocalNode) -> None:
 
 
 def _choose_ports(number: int, base_port: int | None) -> tuple[int, ...]:
-    """Return the peer, client and admin ports of node ``number``, or an empty tuple to use free ports."""
+    """Return the peer and client ports of node ``number``, or an empty tuple to use free ports."""
     if base_port == 0:
         return ()
     offset = number - 1
     if base_port is None:
-        return PEERS_PORT + offset, CLIENTS_PORT + offset, ADMIN_PORT + offset
-    return base_port + offset, base_port + 100 + offset, base_port + 200 + offset
+        return PEERS_PORT + offset, CLIENTS_PORT + offset
+    return base_port + offset, base_port + 100 + offset
 
 
 def _watch_nodes(nodes: Sequence[LocalNode]) -> int:
@@ -161,15 +161,15 @@ def _describe_exit(status: int) -> str:
 def _print_addresses(nodes: Sequence[LocalNode], data_dir: Path, page_url: str, *, as_json: bool) -> None:
     first_node = nodes[0]
     if as_json:
-        names = ("peers", "clients", "admin", "pid")
+        names = ("peers", "clients", "pid")
         entries = [{"name": node.name, **{name: node.ready[name] for name in names}} for node in nodes]
         click.echo(json.dumps({"cluster_name": first_node.ready["cluster_name"], "page": page_url, "nodes": entries}))
         return
     click.echo(f"Cluster {first_node.ready['cluster_name']!r}: {len(nodes)} nodes, data in {data_dir}\n")
-    for name, peers, clients, admin in (("node", *LISTENERS), *((n.name, n.peers, n.clients, n.admin) for n in nodes)):
-        click.echo(f"  {name:<8}{peers:<18}{clients:<18}{admin}")
+    for name, peers, clients in (("node", *LISTENERS), *((n.name, n.peers, n.clients) for n in nodes)):
+        click.echo(f"  {name:<8}{peers:<18}{clients}")
     node_option = "" if first_node.clients.endswith(f":{CLIENTS_PORT}") else f" --node {first_node.clients}"
-    port_option = "" if first_node.admin == str(ADMIN_PORT) else f" -p {first_node.admin}"
+    port_option = "" if first_node.port == str(PEERS_PORT) else f" -p {first_node.port}"
     # `make cluster` runs in a virtual environment that may not be on the PATH of another terminal.
     bin_prefix = "" if shutil.which("kvstore") else f"{Path(sys.argv[0]).parent}/"
     click.echo(

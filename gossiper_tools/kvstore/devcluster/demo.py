@@ -18,16 +18,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-import grpc
 from rich.console import Console
 from rich.progress import track
 
-from antientropy.v1 import admin_pb2, admin_pb2_grpc
 from gossiper_tools.kvstore.client import Consistency, Mutation
 from gossiper_tools.kvstore.devcluster.children import ChildError, wait_until
 from gossiper_tools.kvstore.devcluster.processes import LocalNode, call_until_signal, start_cluster, stop_cluster
 from gossiper_tools.kvstore.errors import KvStoreError
-from peerkit.rpc.channels import CHANNEL_OPTIONS, merge_options
 
 #: The number of rows changed while a node is down. Every sixth one is deleted, and the rest are overwritten.
 CHANGED_ROW_COUNT: Final = 600
@@ -161,13 +158,8 @@ class Demo:
 
     def _fetch_root_hashes(self) -> set[str]:
         """Return the distinct root hashes of the replicas."""
-        roots = set()
-        for node in self._nodes:
-            with grpc.insecure_channel(node.ready["admin"], options=merge_options(CHANNEL_OPTIONS)) as channel:
-                stub = admin_pb2_grpc.RepairAdminServiceStub(channel)
-                response = stub.DescribeReplica(admin_pb2.DescribeReplicaRequest(), timeout=_COMMAND_SECONDS_MAX)
-            roots.add(response.root_digest.hex())
-        return roots
+        outputs = (self._run_nodetool(node, "replicas", "--output", "json") for node in self._nodes)
+        return {json.loads(output)["root_digest"] for output in outputs}
 
     def _write(self, node: LocalNode, label: str, mutations: Sequence[Mutation]) -> None:
         batches = [mutations[start : start + _BATCH_ROWS] for start in range(0, len(mutations), _BATCH_ROWS)]
@@ -181,13 +173,13 @@ class Demo:
 
     def _show_nodetool(self, node: LocalNode, *arguments: str) -> list[str]:
         """Run nodetool against a node, print the command and its output, and return the output lines."""
-        self._console.print(f"\n$ nodetool -p {node.admin} {' '.join(arguments)}", style="bold", soft_wrap=True)
+        self._console.print(f"\n$ nodetool -p {node.port} {' '.join(arguments)}", style="bold", soft_wrap=True)
         output = self._run_nodetool(node, *arguments)
         self._console.print(output.strip("\n"), soft_wrap=True)
         return output.splitlines()
 
     def _run_nodetool(self, node: LocalNode, *arguments: str) -> str:
-        command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", node.admin, *arguments]
+        command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", node.port, *arguments]
         result = subprocess.run(  # noqa: S603 - runs the current interpreter
             command, capture_output=True, text=True, check=False, timeout=_COMMAND_SECONDS_MAX
         )

@@ -19,7 +19,7 @@ from gossiper_tools.kvstore.errors import KvStoreError
 from gossiper_tools.kvstore.v1.kvstore_pb2 import DescribeNodeResponse
 from peerkit.files import FileLock
 
-LISTENERS: Final = ("peers", "clients", "admin")
+LISTENERS: Final = ("peers", "clients")
 #: The default replication factor, which a smaller cluster cannot have.
 _COPIES: Final = 3
 #: The extra startup time, in gossip intervals. A restarted member spends up to 30 intervals looking for its peers.
@@ -31,7 +31,7 @@ class LocalNode(Child):
 
     Args:
         directory: The directory for the node's data, log and ready file.
-        ports: The peer, client and admin ports. By default, free ports are used.
+        ports: The peer and client ports. By default, free ports are used.
         settings: Fields of :class:`~gossiper_tools.kvstore.config.KvStoreConfig`, or other ``kvstore serve`` options.
     """
 
@@ -40,8 +40,9 @@ class LocalNode(Child):
         self.settings = settings
         self._reserved_sockets: list[socket.socket] = [] if ports else [reserve_port() for _ in LISTENERS]
         ports = ports or [reserved_socket.getsockname()[1] for reserved_socket in self._reserved_sockets]
-        self.peers, self.clients = (f"127.0.0.1:{port}" for port in ports[:2])
-        self.admin = str(ports[2])
+        self.peers, self.clients = (f"127.0.0.1:{port}" for port in ports)
+        self.port = str(ports[0])
+        """The peer port, for ``nodetool -p``."""
 
     def options(self) -> list[str]:
         """Return the ``kvstore serve`` options for this node."""
@@ -69,7 +70,7 @@ class LocalNode(Child):
                 f"{self.name} in {self.directory.parent} is already running (process {path.read_text().strip()}); "
                 "stop it first, or use a different --data directory"
             ) from None
-        for address in (self.peers, self.clients, self.admin):
+        for address in (self.peers, self.clients):
             try:
                 reserve_port(int(address.rpartition(":")[2])).close()
             except OSError as error:

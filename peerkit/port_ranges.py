@@ -1,0 +1,22 @@
+"""Derives the loopback ports of a cluster from its name, for its members and for ``nodetool --cluster``."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+#: The ports from which ranges are chosen. They are below the ephemeral ports of Linux (32768) and macOS (49152), which
+#: outgoing connections take at random, and below the node ports of Kubernetes (30000).
+DEFAULT_PORTS: Final = range(16_384, 24_576)
+#: The size of a range, and therefore the maximum number of processes on one machine.
+PORTS_PER_CLUSTER: Final = 64
+
+
+def choose_ports(cluster_name: str, user_id: int) -> range:
+    """Return the loopback ports of a cluster. All versions must agree on the result.
+
+    Adding ``user_id`` instead of hashing it keeps users with consecutive ids apart.
+    """
+    first_ports = DEFAULT_PORTS[::PORTS_PER_CLUSTER]
+    first_port = first_ports[(zlib.crc32(cluster_name.encode()) + user_id) % len(first_ports)]
+    return range(first_port, first_port + PORTS_PER_CLUSTER)
