@@ -4,12 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Final
+from weakref import WeakSet
 
 from antientropy.core.hashing import token_of
+from antientropy.errors import ConfigError
 from gossiper import AsyncGossiper, Status
 
 #: The statuses of a former member. The gossiper's own set is internal, and this package uses only its public names.
 GONE_STATUSES: Final = frozenset({Status.LEFT, Status.REMOVED})
+
+
+_repairing_members: Final = WeakSet[object]()
+
+
+def reserve_repair_service(gossiper: object) -> None:
+    """Raise ``ConfigError`` for a member's second repair service, whose calls would all reach the first one."""
+    if gossiper in _repairing_members:
+        raise ConfigError(
+            ["a ShardedNode cannot share its gossiper with a replicator or another node; create a second"]
+        )
+    _repairing_members.add(gossiper)
 
 
 async def publish_changes(gossiper: AsyncGossiper, values: Mapping[str, str]) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from antientropy.errors import ServiceStoppedError, StoreError
-from antientropy.repair.admin import RepairAdmin
+from antientropy.gossip import reserve_repair_service
 from antientropy.repair.metrics import TEXTS
 from antientropy.repair.models import RepairUpdate
 from antientropy.repair.rpc import memory
@@ -28,6 +28,8 @@ from antientropy.replicator.replicas import GossipMembership, build_replica_key
 from antientropy.replicator.triggers import RepairTriggers
 from antientropy.stores.scanned import MergeFunction, ScanFunction, ScannedStore
 from gossiper import AsyncGossiper, Gossiper, Status
+from peerkit.rpc.admission import REPAIR_ADMIN
+from peerkit.rpc.lazy import add_lazy_service
 from peerkit.tasks import is_async_callable
 
 if TYPE_CHECKING:
@@ -49,6 +51,15 @@ class _Service(RepairService):
         self._members = GossipMembership(gossiper)
         replicas = {keyspace: ScannedReplica(store) for keyspace, store in stores.items()}
         super().__init__(replicas, self._members, transport=transport, get_credentials=lambda: gossiper.credentials)
+
+    def register(self, server: grpc.aio.Server) -> None:
+        super().register(server)
+        add_lazy_service(server, REPAIR_ADMIN, self._register_admin, lambda: self._is_started)
+
+    def _register_admin(self, server: grpc.aio.Server) -> None:
+        from antientropy.repair.admin import RepairAdmin  # noqa: PLC0415 - loaded on first use
+
+        RepairAdmin(self).register(server)
 
     async def repair(self, keyspace: str, *arguments: Any, **options: Any) -> AsyncGenerator[RepairUpdate, None]:
         self._check_started()
@@ -73,6 +84,7 @@ class _Keyspaces:
         self.stores: dict[str, ScannedStore] = {}
         self._gossiper = gossiper
         self._service: _Service | None = None
+        reserve_repair_service(gossiper)
         gossiper.attach(self._run)
         gossiper.add_service(self._register)
 
@@ -87,7 +99,6 @@ class _Keyspaces:
     def _register(self, server: grpc.aio.Server) -> None:
         self._service = _Service(self._gossiper, self.stores, None)
         self._service.register(server)
-        RepairAdmin(self._service).register(server)
 
     @asynccontextmanager
     async def _run(self, member: AsyncGossiper) -> AsyncIterator[None]:
@@ -181,6 +192,7 @@ class Replicator(_ReplicatorBase[Gossiper]):
     Raises:
         TypeError: An argument has the wrong type, or a function is async.
         ValueError: The keyspace is invalid or in use on this gossiper, or the interval is not positive.
+        ConfigError: The gossiper belongs to a ``ShardedNode``.
         LifecycleError: The gossiper has already been started.
 
     Example:

@@ -16,6 +16,7 @@ Module               Responsibility
 from __future__ import annotations
 
 import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
+from antientropy.gossip import reserve_repair_service
 
 # isort: split
 
@@ -192,6 +193,7 @@ class ShardedNode:
         service.peer_service.cluster_handlers.update(
             ExchangeRoster=exchange.handle, Read=replica.read, Write=replica.write
         )
+        reserve_repair_service(gossiper)
         gossiper.add_service(service.register)
         gossiper.add_service(self._add_admin_services)
         gossiper.add_metadata(INITIAL_VALUES)

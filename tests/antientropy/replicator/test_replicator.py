@@ -14,7 +14,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from antientropy import VALUE_BYTES_MAX, AsyncReplicator, RepairError, RepairState, RepairUpdate, Replicator
+from antientropy import (
+    VALUE_BYTES_MAX,
+    AsyncReplicator,
+    ConfigError,
+    MemoryRowStore,
+    RepairError,
+    RepairState,
+    RepairUpdate,
+    Replicator,
+    ShardedNode,
+)
 from antientropy.core import hashing
 from gossiper import AsyncGossiper, Gossiper, LifecycleError
 from gossiper.testing import MemoryCluster, run
@@ -427,3 +437,13 @@ def test_misuse_is_rejected() -> None:
         Replicator(g, "late", list, len)
     with pytest.raises(RepairError, match="not running"):
         replicator.repair()
+
+
+async def test_sharded_node_does_not_share_its_gossiper() -> None:
+    first, second = AsyncGossiper("toy"), AsyncGossiper("toy")
+    AsyncReplicator(first, "own", list, len)
+    with pytest.raises(ConfigError, match="replicator"):
+        ShardedNode(first, MemoryRowStore())
+    ShardedNode(second, MemoryRowStore())
+    with pytest.raises(ConfigError, match="replicator"):
+        AsyncReplicator(second, "own", list, len)
