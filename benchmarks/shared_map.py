@@ -51,7 +51,9 @@ def measure_reads() -> Json:
             return False
 
         wait_until(is_up, "Redis has started", _WAIT_SECONDS)
-        flags = stack.enter_context(SharedMap(stack.enter_context(Gossiper("bench", listen="127.0.0.1:0")), "flags"))
+        member = Gossiper("bench", listen="127.0.0.1:0")
+        flags = SharedMap(member, "flags")
+        stack.enter_context(member)
         names, result = {"flags": flags, "client": client}, {}
         for kind, value in VALUES.items():
             flags["key"] = value
@@ -76,8 +78,9 @@ def follow(seed: str, reports: Queue[float]) -> None:
     def report(_change: MapChange) -> None:
         reports.put(time.monotonic())
 
-    with Gossiper("bench", listen="127.0.0.1:0", seeds=[seed]) as member, SharedMap(member, "flags") as flags:
-        flags.on_change(report)
+    member = Gossiper("bench", listen="127.0.0.1:0", seeds=[seed])
+    SharedMap(member, "flags").on_change(report)
+    with member:
         member.wait_stopped()
 
 
@@ -86,9 +89,10 @@ def measure_spread(nodes: int, writes: int) -> Json:
     context = multiprocessing.get_context("spawn")
     reports: Queue[float] = context.Queue()
     with ExitStack() as stack:
-        member = stack.enter_context(Gossiper("bench", listen="127.0.0.1:0"))
+        member = Gossiper("bench", listen="127.0.0.1:0")
         path = stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark-"))
-        flags = stack.enter_context(SharedMap(member, "flags", path=path))
+        flags = SharedMap(member, "flags", path=path)
+        stack.enter_context(member)
         flags["key"] = -1
         for _ in range(nodes - 1):
             process = context.Process(target=follow, args=(member.endpoint, reports))
@@ -109,21 +113,23 @@ def measure_spread(nodes: int, writes: int) -> Json:
 async def measure_catch_up(keys: int) -> int:
     """Return the bytes of all calls after a member that has missed some of ``keys`` writes is reconnected."""
     async with MemoryCluster() as cluster:
-        writer, reader = await cluster.start_node(), await cluster.start_node()
+        maps: list[AsyncSharedMap] = []
+        for _ in range(2):
+            await cluster.start_node(setup=lambda member: maps.append(AsyncSharedMap(member, "flags")))
+        (writer, reader), (source, target) = cluster.nodes, maps
         await cluster.converged()
-        async with AsyncSharedMap(writer, "flags") as source, AsyncSharedMap(reader, "flags") as target:
-            entries = [(f"feature:{number}", {"enabled": True, "percent": number % 100}) for number in range(keys)]
-            await source.update(dict(entries[MISSED_WRITES:]))
-            await asyncio.sleep(10)
-            cluster.partition(writer, reader)
-            await source.update(dict(entries[:MISSED_WRITES]))
-            await asyncio.sleep(30)
-            sizes: list[int] = []
-            cluster.network.faults = lambda sent: sizes.append(len(sent.data)) if sent.service == "calls" else None
-            cluster.heal()
-            await cluster.wait_until(lambda: len(target) == keys)
-            await asyncio.sleep(10)
-            return sum(sizes)
+        entries = [(f"feature:{number}", {"enabled": True, "percent": number % 100}) for number in range(keys)]
+        await source.update(dict(entries[MISSED_WRITES:]))
+        await asyncio.sleep(10)
+        cluster.partition(writer, reader)
+        await source.update(dict(entries[:MISSED_WRITES]))
+        await asyncio.sleep(30)
+        sizes: list[int] = []
+        cluster.network.faults = lambda sent: sizes.append(len(sent.data)) if sent.service == "calls" else None
+        cluster.heal()
+        await cluster.wait_until(lambda: len(target) == keys)
+        await asyncio.sleep(10)
+        return sum(sizes)
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from flask import Flask, request
 from antientropy import SharedMap
 from gossiper import Gossiper
 
-g = Gossiper("shop")  # gunicorn.conf.py starts it and the map in each worker.
+g = Gossiper("shop")  # gunicorn.conf.py starts it in each worker.
 flags = SharedMap(g, "flags", path="data")
 app = Flask(__name__)
 

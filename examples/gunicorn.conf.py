@@ -3,12 +3,10 @@
 import importlib
 from typing import Any
 
-timeout = 90  # Each start() can take up to 30 seconds if another host does not reply.
+timeout = 90  # start() can take up to 60 seconds if another host does not reply.
 
 
 def post_worker_init(worker: Any) -> None:
-    """Start the module's member `g` and its map `flags`. This runs after the last fork, with or without --preload."""
+    """Start the module's member `g`. This runs after the last fork, with or without --preload."""
     module = importlib.import_module(worker.app.app_uri.partition(":")[0])
     module.g.start()
-    if hasattr(module, "flags"):
-        module.flags.start()

@@ -54,7 +54,7 @@ from gossiper import (
 )
 from peerkit.logs import LogLimiter, get_logger
 from peerkit.maps import OPEN_KEY_PREFIX, SAVED_KEY_PREFIX, SAVED_MAPS_MAX, OpenMap, build_handler_name
-from peerkit.tasks import WorkerPool, shield_quietly
+from peerkit.tasks import WorkerPool
 
 logger = get_logger(__name__)
 T = TypeVar("T")
@@ -67,6 +67,8 @@ _QUEUED_CHUNKS_MAX: Final = 1_024
 #: The number of gossip intervals in which a cluster finds a seed that has been replaced. Each interval brings two calls
 #: on average, so about one in 20,000 takes longer.
 _DISCOVERY_INTERVALS: Final = 5
+#: The time for which a starting map waits for the other members.
+_START_SECONDS: Final = 30.0
 #: The number of silent peers that a message names. A host that is off has a whole range of them.
 _NAMED_PEERS_MAX: Final = 3
 #: The size up to which waiting chunks are pushed in one call.
@@ -130,12 +132,12 @@ class MapReplicator:
         """The chunks that wait for each peer to which a push is in flight."""
         self._pushes: set[asyncio.Task[None]] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._stop_task: asyncio.Task[None] | None = None
+        self._is_stopping = False
         self._log_limiter = LogLimiter()
 
     # --- lifecycle ---
 
-    async def start(self, timeout_seconds: float) -> None:
+    async def start(self) -> None:
         """Load the file, get the map from the peers, and start to serve. After a failure, call :meth:`stop`."""
         try:
             self.add_handler("describe", self._describe)
@@ -145,17 +147,15 @@ class MapReplicator:
         except LifecycleError:
             raise LifecycleError(f"this member already has the map {self._name!r} open; share that object") from None
         await self._run(self.table.open)
-        await self._join(timeout_seconds)
+        await self._join()
         if self._file is not None and not self._file.is_open:
             self._check_saved_map_count()
             await self._run(self._file.create, self.table.unsaved.values())
             await self._load_file(self._file)
         await self._run(self.table.sync_file)
         await self._publish_root()
-        self._check_not_stopping()
         self.is_serving = True
         _spawn(self._tasks, self._run_rounds())
-        _spawn(self._tasks, self._stop_with_gossiper())
 
     def add_handler(self, operation: str, handler: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Handle the calls of ``operation`` on this map until it stops."""
@@ -164,38 +164,24 @@ class MapReplicator:
         self.on_stop.callback(self._gossiper.remove_handler, name)
 
     async def stop(self) -> None:
-        """Finish the writes and their pushes, and release all resources. This is idempotent."""
-        self.is_serving = False
-        if self._stop_task is None:
-            self._stop_task = asyncio.create_task(self._close())
-        await shield_quietly(self._stop_task)
-
-    async def _stop_with_gossiper(self) -> None:
-        await self._gossiper.wait_stopped()
-        await self.stop()
-
-    async def _close(self) -> None:
+        """Finish the writes and their pushes, and release all resources."""
+        self.is_serving, self._is_stopping = False, True
         self._on_change([])
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._sync_file()  # The writes in progress are ahead of this in the worker's queue.
         await asyncio.gather(*self._pushes, return_exceptions=True)
-        # A second map of the same name fails to start, and must leave the key of the first alone.
-        if self._is_complete:
-            with suppress(GossipError):
-                await self._gossiper.publish({self._open_key: None})
+        with suppress(GossipError):
+            await self._gossiper.publish({self._open_key: None})
         self.on_stop.close()
         await in_thread(self._worker, self.table.close)
         self._worker.shutdown(wait=False)
 
-    def _check_not_stopping(self) -> None:
-        if self._stop_task is not None:
-            raise NotRunningError(f"the map {self._name!r} has stopped")
-
     async def _run(self, function: Callable[..., T], *arguments: object) -> T:
         """Return the result of ``function``, which runs in the one thread that may use the table."""
-        self._check_not_stopping()
+        if self._is_stopping:
+            raise NotRunningError(f"the map {self._name!r} has stopped")
         return await in_thread(self._worker, function, *arguments)
 
     async def _call(self, peer: str, operation: str, *arguments: object) -> Any:
@@ -347,18 +333,18 @@ class MapReplicator:
 
     # --- starting ---
 
-    async def _join(self, timeout_seconds: float) -> None:
+    async def _join(self) -> None:
         """Get a complete copy, or create the map. See rules 4 to 6."""
         await self._load_file_if_present()
         peers = [view.endpoint for view in self._gossiper.members() if view.endpoint != self._gossiper.endpoint]
         problems = [f"the first attempt to ask {', '.join([*peers, 'the seeds'])} has not finished"]
         try:
-            async with asyncio.timeout(timeout_seconds):
+            async with asyncio.timeout(_START_SECONDS):
                 while problems := await self._try_to_join():
                     await asyncio.sleep(self._gossiper.config.interval_seconds)
                     await self._load_file_if_present()  # Another process may have created it.
         except TimeoutError:
-            message = f"cannot get the map {self._name!r} within {timeout_seconds:g} s: {'; '.join(problems)}"
+            message = f"cannot get the map {self._name!r} within {_START_SECONDS:g} s: {'; '.join(problems)}"
             raise MapError("incomplete", message) from None
         self._is_complete = True
 

@@ -7,17 +7,16 @@ Commutative Replicated Data Types", 2011). Both classes delegate to :mod:`antien
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 import re
 import threading
 import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from heapq import nsmallest
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from antientropy.errors import MapError
@@ -25,11 +24,11 @@ from antientropy.map.file import MapFile
 from antientropy.map.replication import MapReplicator, build_gossip_key
 from antientropy.map.table import MutableValue
 from antientropy.repair.metrics import MAP_TEXTS
-from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError
+from gossiper import AsyncGossiper, Gossiper, NotRunningError
 from peerkit.logs import get_logger
 from peerkit.maps import SAVED_KEY_PREFIX
 from peerkit.metrics import Sample
-from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, is_called_by, run_to_completion
+from peerkit.tasks import call_in_task, finish_or_cancel, is_async_callable, run_to_completion
 
 logger = get_logger(__name__)
 
@@ -86,14 +85,16 @@ class _MapBase(Mapping[str, Any]):
             raise ValueError(f"invalid map name {name!r}: expected a letter or digit, then up to 63 of those or ._-")
         self._name, self._clock = name, clock
         self._path = None if path is None else Path(path).absolute() / f"{name}.sqlite3"
+        gossiper.attach(self._run)
         # After a restart of the whole cluster, no peer may create an empty map before this file has been opened. The
-        # map's start reports an unusable file, and publishes the key if the gossiper is already running.
-        with suppress(MapError, LifecycleError):
+        # map's start reports an unusable file.
+        with suppress(MapError):
             if self._path is not None and MapFile(self._path, gossiper.config.cluster_name).exists():
                 gossiper.add_metadata({build_gossip_key(SAVED_KEY_PREFIX, name): name})
         self._replicator: MapReplicator | None = None
         self._watchers = WeakSet[_Watcher]()
         self._callbacks: list[Callable[[MapChange], object]] = []
+        self._callback_tasks: list[asyncio.Task[None]] = []
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name}>"
@@ -102,8 +103,8 @@ class _MapBase(Mapping[str, Any]):
         replicator = self._replicator
         if replicator is None or not replicator.is_serving:
             raise NotRunningError(
-                f"the map {self._name!r} is not running in this process: it has stopped, or must be started after its "
-                "gossiper and after any fork"
+                f"the map {self._name!r} is not running in this process: it runs only while its gossiper does, "
+                "which must be started after any fork"
             )
         return replicator
 
@@ -153,26 +154,22 @@ class _MapBase(Mapping[str, Any]):
 
     # --- lifecycle and writes, on the map's event loop ---
 
-    async def _start(self, gossiper: AsyncGossiper, timeout_seconds: float) -> None:
-        if self._replicator is not None:
-            raise LifecycleError(f"the map {self._name!r} has already been started; create a new one")
+    @asynccontextmanager
+    async def _run(self, gossiper: AsyncGossiper) -> AsyncIterator[None]:
         replicator = self._replicator = MapReplicator(gossiper, self._name, self._path, self._clock, self._notify)
         _replicators.add(replicator)
         try:
-            await replicator.start(timeout_seconds)
-        except BaseException:
-            self._replicator = None  # The start may be repeated.
+            await replicator.start()
+            replicator.add_handler("list", self._list_keys)
+            replicator.add_handler("get", self._get)
+            replicator.add_handler("set", self._set)
+            replicator.add_handler("delete", self._delete)
+            replicator.on_stop.callback(gossiper.metrics.add_source(self._collect_samples, MAP_TEXTS))
+            self._start_callbacks()
+            yield
+        finally:
             await run_to_completion(replicator.stop())
-            raise
-        replicator.add_handler("list", self._list_keys)
-        replicator.add_handler("get", self._get)
-        replicator.add_handler("set", self._set)
-        replicator.add_handler("delete", self._delete)
-        replicator.on_stop.callback(gossiper.metrics.add_source(self._collect_samples, MAP_TEXTS))
-
-    async def _stop(self) -> None:
-        if self._replicator is not None:
-            await self._replicator.stop()
+            await finish_or_cancel(self._callback_tasks, gossiper.config.shutdown_grace_seconds, logger)
 
     async def _write(self, entries: Mapping[str, Any], deleted_keys: Iterable[str] = ()) -> None:
         await self._get_replicator().write(entries, deleted_keys)
@@ -229,6 +226,7 @@ class _MapBase(Mapping[str, Any]):
         Args:
             callback: A function that receives the :class:`MapChange`. An exception is logged. ``SharedMap`` calls it
                 in a thread of its own. ``AsyncSharedMap`` calls it in a task, and also accepts a coroutine function.
+                That task is cancelled ``shutdown_grace_seconds`` after the map has stopped.
 
         Raises:
             TypeError: ``callback`` is not a function of the right kind.
@@ -259,8 +257,8 @@ class AsyncSharedMap(_MapBase):
     eventually consistent: a write wins over those that its member has seen, and the clocks order concurrent ones.
 
     Args:
-        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
-            before the member starts, so that its peers know of the saved entries from the first moment.
+        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used,
+            or if a member that may have the map does not deliver it within 30 seconds.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -269,13 +267,16 @@ class AsyncSharedMap(_MapBase):
     Raises:
         TypeError: ``gossiper`` is not an ``AsyncGossiper``.
         ValueError: ``name`` is invalid.
+        LifecycleError: ``gossiper`` has already been started.
 
     Example:
         >>> import asyncio
         >>> from antientropy import AsyncSharedMap
         >>> from gossiper import AsyncGossiper, GossipConfig
         >>> async def main():
-        ...     async with AsyncGossiper(GossipConfig.local()) as member, AsyncSharedMap(member, "flags") as flags:
+        ...     member = AsyncGossiper(GossipConfig.local())
+        ...     flags = AsyncSharedMap(member, "flags")
+        ...     async with member:
         ...         await flags.set("dark mode", True)
         ...         print(flags["dark mode"])
         >>> asyncio.run(main())
@@ -293,39 +294,6 @@ class AsyncSharedMap(_MapBase):
         if not isinstance(gossiper, AsyncGossiper):
             raise TypeError(f"gossiper must be an AsyncGossiper, got {type(gossiper).__name__}; see also SharedMap")
         super().__init__(gossiper, name, path, clock)
-        self._gossiper = gossiper
-        self._callback_tasks: list[asyncio.Task[None]] = []
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.stop()
-
-    async def start(self, *, timeout_seconds: float = 30.0) -> None:
-        """Get the whole map from the file and from the other members. A start that has failed may be repeated.
-
-        Args:
-            timeout_seconds: The maximum time to wait for the other members, in seconds.
-
-        Raises:
-            MapError: A member that may have the map did not deliver it in time, or the file cannot be used.
-            LifecycleError: This map, or another one of the same name and gossiper, has already been started.
-            PublishError: The member's metadata has no room for the root of the map.
-            NotRunningError: The gossiper is not running.
-        """
-        await self._start(self._gossiper, timeout_seconds)
-        self._start_callbacks()
-
-    async def stop(self) -> None:
-        """Finish pushing this member's writes, and close the map. This is idempotent.
-
-        A callback that is still running after the member's ``shutdown_grace_seconds`` is cancelled.
-        """
-        await self._stop()
-        tasks = [task for task in self._callback_tasks if not is_called_by(task)]
-        await finish_or_cancel(tasks, self._gossiper.config.shutdown_grace_seconds, logger)
 
     async def set(self, key: str, value: Any) -> None:
         """Set one entry, as :meth:`update` does.
@@ -394,8 +362,8 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
     and then write, such as ``pop`` and ``setdefault``, are not atomic.
 
     Args:
-        gossiper: The member. The map starts after it, and stops with it at the latest. Create a map that has a ``path``
-            before the member starts, so that its peers know of the saved entries from the first moment.
+        gossiper: The member, which starts and stops the map. Its start raises ``MapError`` if the file cannot be used,
+            or if a member that may have the map does not deliver it within 30 seconds.
         name: The name of the map: at most 64 letters, digits and ``._-``.
         path: The directory in which the map is saved. All processes of a machine can use the same one. Without it, the
             map exists only as long as some member has it open.
@@ -404,11 +372,14 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
     Raises:
         TypeError: ``gossiper`` is not a ``Gossiper``.
         ValueError: ``name`` is invalid.
+        LifecycleError: ``gossiper`` has already been started.
 
     Example:
         >>> from antientropy import SharedMap
         >>> from gossiper import GossipConfig, Gossiper
-        >>> with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags") as flags:
+        >>> member = Gossiper(GossipConfig.local())
+        >>> flags = SharedMap(member, "flags")
+        >>> with member:
         ...     flags["dark mode"] = True
         ...     flags.copy()
         {'dark mode': True}
@@ -426,32 +397,6 @@ class SharedMap(_MapBase, MutableMapping[str, Any]):
             raise TypeError(f"gossiper must be a Gossiper, got {type(gossiper).__name__}; see also AsyncSharedMap")
         super().__init__(gossiper, name, path, clock)
         self._gossiper = gossiper
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop_if_serving()
-
-    def start(self, *, timeout_seconds: float = 30.0) -> None:
-        """Get the whole map, as :meth:`AsyncSharedMap.start` does. The map is stopped at interpreter exit.
-
-        Args:
-            timeout_seconds: The maximum time to wait for the other members, in seconds.
-        """
-        self._gossiper.run_async(lambda member: self._start(member, timeout_seconds))
-        atexit.register(self._stop_if_serving)
-        self._get_replicator().on_stop.callback(atexit.unregister, self._stop_if_serving)
-        self._start_callbacks()
-
-    def stop(self) -> None:
-        """Finish pushing this member's writes, and close the map. This is idempotent."""
-        self._gossiper.run_async(lambda _: self._stop())
-
-    def _stop_if_serving(self) -> None:
-        if self._is_serving:  # A forked child must not stop the map of its parent.
-            self.stop()
 
     def __setitem__(self, key: str, value: Any) -> None:
         self.update({key: value})

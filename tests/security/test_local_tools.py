@@ -56,7 +56,8 @@ def test_new_store_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("permissive_umask")
 def test_new_map_file_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     member = Gossiper("shop", listen="127.0.0.1:0", interval_seconds=0.05)
-    with member, SharedMap(member, "flags", path=tmp_path / "maps") as flags:
+    flags = SharedMap(member, "flags", path=tmp_path / "maps")
+    with member:
         flags["password"] = "secret"
     assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "maps").iterdir()} == {0o600}
 

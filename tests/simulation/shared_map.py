@@ -73,7 +73,6 @@ class MapSimulation:
         """The machine of each endpoint."""
         self._keys = [f"key {number}" for number in range(random.choice([1, 3, 8]))]
         self._workers: dict[str, Worker] = {}
-        self._stopped: dict[str, AsyncGossiper] = {}
         self._history: list[Write] = []
         self._has_anchor = False
         """Whether every running worker must have the anchor."""
@@ -119,7 +118,6 @@ class MapSimulation:
             for worker in self._workers.values():
                 worker.known.update(*(machine.saved for machine in self.machines.values()))
                 self._read(worker)
-                await worker.map.stop()
 
     # --- the oracle ---
 
@@ -181,23 +179,22 @@ class MapSimulation:
 
     async def _start(self, endpoint: str) -> None:
         machine, clock = self.machines[endpoint], asyncio.get_running_loop().time
+        maps: list[AsyncSharedMap] = []
+
+        def read_clock() -> float:
+            return 1.8e9 + clock() + machine.clock_offset_seconds
+
+        def create_map(member: AsyncGossiper) -> None:
+            maps.append(AsyncSharedMap(member, "flags", path=machine.path, clock=read_clock))
+
         try:
-            if endpoint in self._stopped:
-                member = await self._cluster.restart(self._stopped[endpoint])
-            else:
-                member = await self._cluster.start_node(endpoint)
+            member = await self._cluster.start_node(endpoint, setup=create_map)  # It keeps the endpoint's identity.
         except JoinError:
             return
-        shared = AsyncSharedMap(
-            member, "flags", path=machine.path, clock=lambda: 1.8e9 + clock() + machine.clock_offset_seconds
-        )
-        try:
-            await shared.start(timeout_seconds=12)
         except MapError as error:
             self.counts[f"start failed: {error.reason}"] += 1
-            self._stopped[endpoint] = member
-            await self._cluster.kill(member)
             return
+        (shared,) = maps
         # Once all members have died, one without a directory cannot know what the others have saved.
         if not self._workers and not self._has_witness and machine.path is None and _ANCHOR not in shared:
             self._has_anchor = False
@@ -224,10 +221,8 @@ class MapSimulation:
 
     async def _crash(self, worker: Worker | None = None) -> None:
         worker = worker or self._choose()
-        endpoint = worker.member.endpoint
-        self._stopped[endpoint] = self._workers.pop(endpoint).member
+        del self._workers[worker.member.endpoint]
         await self._cluster.kill(worker.member)
-        await worker.map.stop()
 
     async def _crash_all(self) -> None:
         for worker in list(self._workers.values()):
@@ -242,9 +237,7 @@ class MapSimulation:
 
     async def _stop(self) -> None:
         worker = self._choose()
-        endpoint = worker.member.endpoint
-        self._stopped[endpoint] = self._workers.pop(endpoint).member
-        await worker.map.stop()
+        del self._workers[worker.member.endpoint]
         with suppress(DeliveryError):
             await self._cluster.stop(worker.member)
 

@@ -40,12 +40,14 @@ async def call_map(agent: AsyncGossiper, name: str, operation: str, *values: obj
 @asynccontextmanager
 async def start_agent_and_workers() -> AsyncIterator[MemoryCluster]:
     async with MemoryCluster() as cluster:
-        _, first, second = [await cluster.start_node() for _ in range(3)]
+        await cluster.start_node()
+        maps: list[AsyncSharedMap] = []
+        for _ in range(2):
+            await cluster.start_node(setup=lambda member: maps.append(AsyncSharedMap(member, "flags")))
         await cluster.converged()
-        async with AsyncSharedMap(first, "flags") as flags, AsyncSharedMap(second, "flags"):
-            await flags.set("color", "blue")
-            await asyncio.sleep(30)
-            yield cluster
+        await maps[0].set("color", "blue")
+        await asyncio.sleep(30)
+        yield cluster
 
 
 @pytest.mark.parametrize(("name", "operation"), [("flags", "private"), ("flags/private", "get"), ("other", "get")])

@@ -7,8 +7,8 @@ import inspect
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, MutableMapping
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,21 +16,62 @@ import pytest
 from members import end_gossip
 
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
+from antientropy.map.replication import build_gossip_key
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
 
 
+async def start_map(
+    cluster: MemoryCluster,
+    endpoint: str | None = None,
+    *,
+    path: Path | None = None,
+    clock: Callable[[], float] = time.time,
+    before: Callable[[AsyncGossiper], Awaitable[object]] | None = None,
+    **settings: Any,
+) -> AsyncSharedMap:
+    """Start a member, and return its map. ``before`` runs after the member has joined, and before the map starts."""
+    created = []
+
+    @asynccontextmanager
+    async def run_before(member: AsyncGossiper) -> AsyncIterator[None]:
+        if before is not None:
+            await before(member)
+        yield
+
+    def setup(member: AsyncGossiper) -> None:
+        member.attach(run_before)
+        created.append(AsyncSharedMap(member, "flags", path=path, clock=clock))
+
+    await cluster.start_node(endpoint, setup=setup, **settings)
+    return created[0]
+
+
+@contextmanager
+def run_real_member(path: Path | None = None, **settings: Any) -> Iterator[tuple[Gossiper, SharedMap]]:
+    member = Gossiper(GossipConfig.local(**settings))
+    flags = SharedMap(member, "flags", path=path)
+    with member:
+        yield member, flags
+
+
 class Maps:
-    """Three members in virtual time, and the maps that a test has opened on them."""
+    """Three members in virtual time, which a test restarts with or without the map."""
 
-    def __init__(self, cluster: MemoryCluster, exit_stack: AsyncExitStack, path: Path) -> None:
-        self.cluster, self.members, self.path = cluster, cluster.nodes, path
-        self._exit_stack = exit_stack
+    def __init__(self, cluster: MemoryCluster, path: Path) -> None:
+        self.cluster, self.members, self.path = cluster, list(cluster.nodes), path
+        self._endpoints = tuple(member.endpoint for member in self.members)
 
-    async def open(self, member: int | AsyncGossiper, **options: Any) -> AsyncSharedMap:
-        gossiper = self.members[member] if isinstance(member, int) else member
-        return await self._exit_stack.enter_async_context(AsyncSharedMap(gossiper, "flags", **options))
+    async def open(self, number: int, **options: Any) -> AsyncSharedMap:
+        await self.cluster.stop(self.members[number])
+        flags = await start_map(self.cluster, self._endpoints[number], seeds=self._endpoints, **options)
+        self.members[number] = self.cluster.node(self._endpoints[number])
+        return flags
+
+    async def close(self, number: int) -> None:
+        await self.cluster.stop(self.members[number])
+        self.members[number] = await self.cluster.start_node(self._endpoints[number], seeds=self._endpoints)
 
     def isolate(self, number: int) -> None:
         self.cluster.partition(self.members[number], set(self.members) - {self.members[number]})
@@ -39,11 +80,11 @@ class Maps:
 def in_cluster(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run_test(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         async def scenario() -> None:
-            async with MemoryCluster() as cluster, AsyncExitStack() as exit_stack:
+            async with MemoryCluster() as cluster:
                 for _ in range(3):
                     await cluster.start_node()
                 await cluster.converged()
-                arguments = Maps(cluster, exit_stack, tmp_path), monkeypatch
+                arguments = Maps(cluster, tmp_path), monkeypatch
                 await test(*arguments[: len(inspect.signature(test).parameters)])
 
         run(scenario())
@@ -144,14 +185,10 @@ async def test_constant_writes_do_not_postpone_a_repair(maps: Maps) -> None:
 async def test_member_that_cannot_get_the_map_does_not_serve(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
     maps.isolate(0)
-    b = AsyncSharedMap(maps.members[1], "flags", path=maps.path)
     for _ in range(2):  # The first attempt must not leave a file that the second takes for the map.
-        await expect_error("incomplete", b.start())
-    with pytest.raises(NotRunningError):
-        b.get("key")
+        await expect_error("incomplete", maps.open(1, path=maps.path))
     maps.cluster.heal()
-    async with b:
-        assert b["key"] == 1
+    assert await maps.open(1, path=maps.path) == {"key": 1}
 
 
 @in_cluster
@@ -166,7 +203,7 @@ async def test_map_is_fetched_from_a_member_whose_gossip_has_ended(maps: Maps) -
 async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps: Maps) -> None:
     a = await maps.open(0, path=maps.path)
     await a.set("key", 1)
-    await a.stop()
+    await maps.close(0)
     await asyncio.sleep(5)
     await expect_error("incomplete", maps.open(1))
     await maps.cluster.stop(maps.members[0])
@@ -177,24 +214,23 @@ async def test_saved_map_of_a_stopped_member_is_not_taken_for_an_empty_one(maps:
 @in_cluster
 async def test_saved_map_is_remembered_after_every_member_has_been_replaced(maps: Maps) -> None:
     await (await maps.open(0, path=maps.path / "saved")).set("key", 1)
-    for old_member in list(maps.members):
-        await maps.cluster.stop(old_member)
-        member = await maps.cluster.restart(old_member)
+    for number in range(3):
+        await maps.close(number)
         await maps.cluster.converged()
-    await expect_error("incomplete", maps.open(member))
-    await expect_error("incomplete", maps.open(member, path=maps.path / "new"))
-    assert await maps.open(member, path=maps.path / "saved") == {"key": 1}
+    await expect_error("incomplete", maps.open(1))
+    await expect_error("incomplete", maps.open(1, path=maps.path / "new"))
+    assert await maps.open(1, path=maps.path / "saved") == {"key": 1}
 
 
 @in_cluster
 async def test_saved_map_is_remembered_after_its_member_has_left(maps: Maps) -> None:
-    async with AsyncSharedMap(maps.members[1], "flags", path=maps.path / "lost") as flags:
-        await flags.set("key", 1)
+    await (await maps.open(1, path=maps.path / "lost")).set("key", 1)
     await maps.members[1].leave()
+    await maps.members[1].stop()
     await expect_error("incomplete", maps.open(0, path=maps.path))
     # The guide's way to accept the loss is to create an empty file outside the cluster.
-    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path):
-        pass
+    async with MemoryCluster() as other:
+        await start_map(other, path=maps.path)
     assert await maps.open(0, path=maps.path) == {}
 
 
@@ -202,8 +238,8 @@ async def test_saved_map_is_remembered_after_its_member_has_left(maps: Maps) -> 
 async def test_new_file_has_the_whole_map(maps: Maps) -> None:
     await (await maps.open(0)).update(entries := {str(number): number for number in range(3_000)})
     await maps.open(1, path=maps.path)
-    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path) as saved:
-        assert saved == entries
+    async with MemoryCluster() as other:
+        assert await start_map(other, path=maps.path) == entries
 
 
 @in_cluster
@@ -222,7 +258,8 @@ async def test_map_that_the_cluster_could_not_remember_is_not_saved(maps: Maps) 
     assert view is not None
     assert sum(key.startswith(SAVED_KEY_PREFIX) for key in view.metadata) == SAVED_MAPS_MAX
     await expect_error("limit", maps.open(1, path=maps.path))
-    async with MemoryCluster() as other, AsyncSharedMap(await other.start_node(), "flags", path=maps.path):
+    async with MemoryCluster() as other:
+        await start_map(other, path=maps.path)
         await expect_error("limit", maps.open(1, path=maps.path))
 
 
@@ -233,8 +270,10 @@ async def test_start_fails_if_its_only_source_stops_during_the_copy(maps: Maps) 
     await asyncio.sleep(5)
     maps.cluster.network.delay(maps.members[0].endpoint, maps.members[1].endpoint, 0.1)
     start = asyncio.create_task(maps.open(1))
-    await asyncio.sleep(1.5)
-    await source.stop()
+    await maps.cluster.wait_until(
+        lambda: maps.members[0].metrics.value("gossiper_calls_served_total", outcome="returned") > 6
+    )
+    await maps.cluster.kill(maps.members[0])
     await expect_error("incomplete", start)
 
 
@@ -245,57 +284,58 @@ async def test_start_keeps_waiting_for_a_member_that_has_restarted_but_not_opene
     await maps.cluster.kill(maps.members[1])
     start = asyncio.create_task(maps.open(2))
     await asyncio.sleep(2)
-    member = await maps.cluster.restart(maps.members[1])
+    await maps.close(1)
     await asyncio.sleep(5)
     assert not start.done()
-    await maps.open(member, path=maps.path)
+    await maps.open(1, path=maps.path)
     assert await start == {"key": 1}
 
 
 def test_file_is_announced_before_its_map_is_started(tmp_path: Path) -> None:
-    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags", path=tmp_path) as flags:
-        flags["key"] = 1
-    durable = Gossiper(GossipConfig.local())
-    saved = SharedMap(durable, "flags", path=tmp_path)
-    with durable, Gossiper(GossipConfig.local(seeds=(durable.endpoint,))) as newcomer:
-        newcomer.wait_settled()
-        copy = SharedMap(newcomer, "flags")
-        with pytest.raises(MapError, match="saved"):
-            copy.start(timeout_seconds=1)
-        with saved, copy:
-            assert copy == {"key": 1}
+    async def scenario() -> None:
+        async with MemoryCluster() as cluster:
+            await (await start_map(cluster, path=tmp_path)).set("key", 1)
+        async with MemoryCluster() as cluster:
+            saved = asyncio.create_task(start_map(cluster, path=tmp_path, before=lambda _: asyncio.sleep(20)))
+            await asyncio.sleep(1)
+            assert (await start_map(cluster)).copy() == await saved == {"key": 1}
+
+    run(scenario())
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_seed_without_the_map_is_not_believed_before_its_members_are_known(seed: int) -> None:
     async def scenario() -> None:
         async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            first, holder = await cluster.start_node("127.0.0.1:7000"), await cluster.start_node("127.0.0.2:7000")
-            async with AsyncSharedMap(holder, "flags") as flags:
-                await flags.set("key", 1)
-                cluster.partition("127.0.0.9:7000", [first, holder])
-                member = await cluster.start_node("127.0.0.9:7000", seeds=(first.endpoint, "127.0.0.9:7000"))
+            first = await cluster.start_node("127.0.0.1:7000")
+            await (await start_map(cluster, "127.0.0.2:7000")).set("key", 1)
+            cluster.partition("127.0.0.9:7000", cluster.nodes)
+
+            async def heal_soon(_: AsyncGossiper) -> None:
                 asyncio.get_running_loop().call_later(3 + seed / 5, cluster.heal)
-                async with AsyncSharedMap(member, "flags") as copy:
-                    assert copy == {"key": 1}
+
+            seeds = (first.endpoint, "127.0.0.9:7000")
+            assert await start_map(cluster, seeds[1], seeds=seeds, before=heal_soon) == {"key": 1}
 
     run(scenario())
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_seed_that_waits_for_the_map_is_not_believed_before_its_members_are_known(seed: int, tmp_path: Path) -> None:
+def test_seed_that_waits_for_the_map_is_not_believed_before_its_members_are_known(seed: int) -> None:
     async def scenario() -> None:
         async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            first = await cluster.start_node("127.0.0.1:7000")
-            async with AsyncSharedMap(first, "flags", path=tmp_path) as flags:
-                await flags.set("key", 1)
-            cluster.partition("127.0.0.9:7000", [first])
-            member = await cluster.start_node("127.0.0.9:7000", seeds=(first.endpoint, "127.0.0.9:7000"))
-            waiting = asyncio.create_task(expect_error("incomplete", AsyncSharedMap(first, "flags").start()))
-            await asyncio.sleep(3 + seed / 5)
-            cluster.heal()
-            await expect_error("incomplete", AsyncSharedMap(member, "flags").start())
-            await waiting
+            seeds, has_joined = ("127.0.0.1:7000", "127.0.0.9:7000"), asyncio.Event()
+            saved = {build_gossip_key(SAVED_KEY_PREFIX, "flags"): "flags"}
+            cluster.partition(*seeds)
+
+            async def heal_later(_: AsyncGossiper) -> None:
+                has_joined.set()
+                await asyncio.sleep(3 + seed / 5)
+                cluster.heal()
+
+            first = start_map(cluster, seeds[0], metadata=saved, before=lambda _: has_joined.wait())
+            second = start_map(cluster, seeds[1], seeds=seeds, before=heal_later)
+            await asyncio.gather(expect_error("incomplete", first), expect_error("incomplete", second))
 
     run(scenario())
 
@@ -305,21 +345,22 @@ async def test_member_that_is_down_does_not_delay_a_copy(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
     maps.isolate(2)
     await asyncio.sleep(60)
-    await (copy := AsyncSharedMap(maps.members[1], "flags")).start(timeout_seconds=1)
-    await copy.stop()
+    await maps.open(1)
+    assert not maps.members[1].metrics.value("gossiper_calls_total", outcome="timeout")
+    assert not maps.members[1].metrics.value("gossiper_calls_total", outcome="unreachable")
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_only_seed_that_is_replaced_waits_for_its_cluster(seed: int) -> None:
     async def scenario() -> None:
         async with MemoryCluster(seed=seed, seeds=("127.0.0.1:7000",)) as cluster:
-            first, holder = await cluster.start_node("127.0.0.1:7000"), await cluster.start_node("127.0.0.2:7000")
-            async with AsyncSharedMap(holder, "flags") as flags:
-                await flags.set("key", 1)
-                await (cluster.kill(first) if seed % 2 else cluster.stop(first))
-                await asyncio.sleep(seed * 4)
-                async with AsyncSharedMap(await cluster.start_node(first.endpoint), "flags") as copy:
-                    assert copy == {"key": 1}
+            first = await cluster.start_node("127.0.0.1:7000")
+            flags = await start_map(cluster, "127.0.0.2:7000")
+            await flags.set("key", 1)
+            await (cluster.kill(first) if seed % 2 else cluster.stop(first))
+            await asyncio.sleep(seed * 4)
+            copy = await start_map(cluster, first.endpoint)
+            assert copy == {"key": 1}
 
     run(scenario())
 
@@ -330,36 +371,53 @@ def test_first_seed_to_return_waits_for_its_cluster(seed: int, host: str, direct
     async def scenario() -> None:
         seeds = tuple(f"127.0.0.{number}:7000-7019" for number in (2, 3, 4))
         async with MemoryCluster(seed=seed, seeds=seeds) as cluster:
-            first, holder = await cluster.start_node("127.0.0.2:7000"), await cluster.start_node("127.0.0.9:7000")
-            async with AsyncSharedMap(holder, "flags") as flags:
-                async with AsyncSharedMap(first, "flags", path=tmp_path / "old"):
-                    pass
-                await cluster.stop(first)
-                await flags.set("key", 1)
-                await asyncio.sleep(seed * 4)
-                member = await cluster.start_node(f"{host}:7000")
-                async with AsyncSharedMap(member, "flags", path=tmp_path / directory) as copy:
-                    assert copy == {"key": 1}
+            await start_map(cluster, "127.0.0.2:7000", path=tmp_path / "old")
+            flags = await start_map(cluster, "127.0.0.9:7000")
+            await cluster.stop(cluster.nodes[0])
+            await flags.set("key", 1)
+            await asyncio.sleep(seed * 4)
+            assert await start_map(cluster, f"{host}:7000", path=tmp_path / directory) == {"key": 1}
 
     run(scenario())
 
 
 @in_cluster
-async def test_start_can_be_repeated_after_any_number_of_cancellations(maps: Maps) -> None:
-    flags = AsyncSharedMap(maps.members[0], "flags")
-    start = asyncio.create_task(flags.start())
-    for _ in range(3):
-        await asyncio.sleep(0)
-        start.cancel()
-    await asyncio.wait([start])
-    async with flags:
-        assert flags == {}
+async def test_map_runs_whenever_a_handler_does(maps: Maps) -> None:
+    await (await maps.open(0)).set("limit", 10)
+    caller, endpoint, replies = maps.members[0], maps.members[1].endpoint, []
+    caller.handler("read")(lambda: "caller")
+
+    def setup(member: AsyncGossiper) -> None:
+        flags = AsyncSharedMap(member, "flags")
+        with pytest.raises(NotRunningError):
+            flags.get("limit")
+
+        @member.handler("read")
+        async def read() -> object:
+            before = flags["limit"]
+            await asyncio.sleep(0.1)
+            return before + flags["limit"]
+
+    async def start_and_stop() -> None:
+        member = await maps.cluster.start_node(endpoint, setup=setup)
+        await asyncio.sleep(3)
+        await member.stop()
+
+    for member in maps.members[1:]:
+        await member.stop()
+    maps.cluster.network.delay(caller.endpoint, endpoint, 0.05)
+    worker = asyncio.create_task(start_and_stop())
+    for key in range(500):
+        replies.append(asyncio.create_task(caller.call_owner(str(key), "read")))
+        await asyncio.sleep(0.02)
+    await worker
+    assert set(await asyncio.gather(*replies)) == {"caller", 20}
 
 
 def test_seed_under_another_name_does_not_prevent_the_first_start() -> None:
     with Gossiper(GossipConfig.local()) as seed:
         alias = seed.endpoint.replace("127.0.0.1", "[::ffff:127.0.0.1]")
-        with Gossiper(GossipConfig.local(seeds=(alias,))) as member, SharedMap(member, "flags") as flags:
+        with run_real_member(seeds=(alias,)) as (_, flags):
             assert flags == {}
 
 
@@ -372,11 +430,13 @@ async def test_damaged_file_is_not_taken_for_an_empty_map(maps: Maps) -> None:
 
 @in_cluster
 async def test_root_that_does_not_fit_into_the_metadata_fails_the_start(maps: Maps) -> None:
-    with pytest.raises(PublishError):  # noqa: PT012 - fills the metadata
-        for number in range(10_000):
-            await maps.members[0].publish({f"key{number}": "x" * 20})
+    async def fill_metadata(member: AsyncGossiper) -> None:
+        with pytest.raises(PublishError):  # noqa: PT012 - fills the metadata
+            for number in range(10_000):
+                await member.publish({f"key{number}": "x" * 20})
+
     with pytest.raises(PublishError):
-        await maps.open(0)
+        await maps.open(0, before=fill_metadata)
 
 
 @in_cluster
@@ -392,7 +452,7 @@ async def test_no_callback_outlives_the_stop(maps: Maps) -> None:
     flags.on_change(hang)
     await flags.set("key", 1)
     await asyncio.sleep(1)
-    await flags.stop()
+    await maps.members[0].stop()
     assert ended.is_set()
 
 
@@ -400,14 +460,15 @@ async def test_no_callback_outlives_the_stop(maps: Maps) -> None:
 async def test_file_of_another_cluster_is_rejected(maps: Maps) -> None:
     await maps.open(0, path=maps.path)
     async with MemoryCluster(cluster_name="other") as other:
-        await expect_error("storage", maps.open(await other.start_node(), path=maps.path))
-        await maps.open(other.nodes[0], path=maps.path / "other")
+        await expect_error("storage", start_map(other, path=maps.path))
+        await start_map(other, path=maps.path / "other")
 
 
 @in_cluster
 async def test_complete_file_starts_without_the_members_that_are_down(maps: Maps) -> None:
     await (await maps.open(0)).set("key", 1)
-    await (await maps.open(1, path=maps.path)).stop()
+    await maps.open(1, path=maps.path)
+    await maps.close(1)
     await asyncio.sleep(5)
     await maps.cluster.kill(maps.members[0])
     await expect_error("incomplete", maps.open(2))
@@ -429,7 +490,7 @@ async def test_write_that_was_saved_but_not_pushed_reaches_the_others(maps: Maps
 async def test_old_directory_does_not_bring_a_deleted_key_back(maps: Maps) -> None:
     old, b = await maps.open(0, path=maps.path), await maps.open(1)
     await old.set("key", 1)
-    await old.stop()
+    await maps.close(0)
     await b.delete("key")
     returned = await maps.open(0, path=maps.path)
     assert not returned
@@ -441,7 +502,7 @@ async def test_old_directory_does_not_bring_a_deleted_key_back(maps: Maps) -> No
 async def test_damaged_file_is_an_error(maps: Maps) -> None:
     a = await maps.open(0, path=maps.path)
     await a.set("key", "intact")
-    await a.stop()
+    await maps.close(0)
     file = maps.path / "flags.sqlite3"
     data = file.read_bytes()
     for damaged in (data.replace(b"intact", b"broken"), data[: len(data) // 2], b"x" * len(data), b""):
@@ -451,11 +512,11 @@ async def test_damaged_file_is_an_error(maps: Maps) -> None:
 
 
 @in_cluster
-async def test_second_map_of_a_name_leaves_the_first_alone(maps: Maps) -> None:
-    await (await maps.open(0)).set("key", 1)
-    with pytest.raises(LifecycleError):
-        await maps.open(0)
-    assert await maps.open(1) == {"key": 1}
+async def test_map_needs_its_own_name_and_a_member_that_has_not_started(maps: Maps) -> None:
+    with pytest.raises(LifecycleError, match="already has"):
+        await maps.cluster.start_node(setup=lambda member: [AsyncSharedMap(member, "flags") for _ in range(2)])
+    with pytest.raises(LifecycleError, match="before"):
+        AsyncSharedMap(maps.members[0], "flags")
 
 
 @in_cluster
@@ -487,7 +548,7 @@ async def test_changes_start_with_the_entries_and_end_with_the_map(maps: Maps) -
     await a.set("new", None)
     await a.delete("old")
     await asyncio.sleep(1)
-    await b.stop()
+    await maps.close(1)
     assert await task == received == [("old", 1, False), ("new", None, False), ("old", None, True)]
 
 
@@ -509,27 +570,26 @@ async def test_callback_that_cancels_its_own_task_receives_the_next_change(maps:
 
 
 @in_cluster
-async def test_callback_can_stop_its_map(maps: Maps) -> None:
-    flags, has_stopped = await maps.open(0), asyncio.Event()
-
-    async def stop(_change: MapChange) -> None:
-        await flags.stop()
-        has_stopped.set()
-
+async def test_callback_can_stop_its_member(maps: Maps) -> None:
+    flags = await maps.open(0)
     await flags.set("key", 1)
-    flags.on_change(stop)
-    await asyncio.wait_for(has_stopped.wait(), 60)
+    flags.on_change(lambda _: maps.members[0].stop())
+    await asyncio.wait_for(maps.members[0].wait_stopped(), 60)
 
 
 def test_blocking_map_is_a_mutable_mapping() -> None:
-    with BlockingCluster() as cluster, ExitStack() as exit_stack:
-        members = cluster.start_node(), cluster.start_node()
-        cluster.converged()
-        a, b = (SharedMap(member, "flags") for member in members)
+    with BlockingCluster() as cluster:
+        created: list[SharedMap] = []
         received: list[MapChange] = []
-        b.on_change(received.append)
-        exit_stack.enter_context(a)
-        exit_stack.enter_context(b)
+
+        def create_watched_map(member: Gossiper) -> None:
+            created.append(SharedMap(member, "flags"))
+            created[-1].on_change(received.append)
+
+        cluster.start_node(setup=lambda member: created.append(SharedMap(member, "flags")))
+        cluster.start_node(setup=create_watched_map)
+        cluster.converged()
+        a, b = created
         assert isinstance(a, MutableMapping)
         changes = b.changes()
         a["one"] = 1
@@ -550,9 +610,8 @@ import os, resource, signal, sys
 from antientropy import MapError, SharedMap
 from gossiper import GossipConfig, Gossiper, NotRunningError
 member = Gossiper(GossipConfig.local(seeds=tuple(sys.argv[2:])))
-member.start()
 flags = SharedMap(member, "flags", path=sys.argv[1] or None)
-flags.start()
+member.start()
 """
 
 
@@ -577,7 +636,7 @@ def test_returned_writes_survive_the_kill_of_all_workers(tmp_path: Path) -> None
         for worker in workers:
             worker.kill()
         keys += [line.strip() for worker in workers for line in worker.stdout or ()]
-    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags", path=tmp_path) as flags:
+    with run_real_member(tmp_path) as (_, flags):
         assert flags.keys() >= set(keys)
 
 
@@ -611,7 +670,7 @@ def test_last_write_is_pushed_at_exit_and_a_forked_child_cannot_read() -> None:
         assert os.wait()[1] == 0
         flags["key"] += 1
     """
-    with Gossiper(GossipConfig.local()) as member, SharedMap(member, "flags") as flags:
+    with run_real_member() as (member, flags):
         flags["key"] = 1
         run_worker(code, "", member.endpoint)
         assert flags["key"] == 2

@@ -19,8 +19,9 @@ from gossiper import GossipConfig, Gossiper
 @pytest.mark.slow
 def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Callable[..., None]) -> None:
     with ExitStack() as exit_stack:
-        worker = exit_stack.enter_context(Gossiper(GossipConfig.local()))
-        flags = exit_stack.enter_context(SharedMap(worker, "flags"))
+        worker = Gossiper(GossipConfig.local())
+        flags = SharedMap(worker, "flags")
+        exit_stack.enter_context(worker)
         flags.update({f"key {number}": number for number in range(700)})
         programs = Programs(tmp_path, exit_stack)
         programs.environment, port = {}, str(programs.port())
