@@ -46,7 +46,7 @@ KINDS = {
     **dict.fromkeys(("name", "role"), NAME),
     **dict.fromkeys(("serving", "alive", "force", "cut"), FLAG),
     **dict.fromkeys(("timeout_seconds", "within_seconds", "interval_seconds"), SECONDS),
-    **dict.fromkeys(("function", "callback", "register"), FUNCTION),
+    **dict.fromkeys(("function", "callback", "register", "factory"), FUNCTION),
     "reason": Kind("x", NOT_TEXT),
     "cron": Kind("* * * * *", NOT_TEXT, (SURROGATE, "", "a b c d e")),
     "timezone": Kind("UTC", NOT_TEXT, (SURROGATE, "", "../x", "Europe")),
@@ -149,6 +149,7 @@ CLUSTER_KINDS = {
     "right": Kind("127.0.0.2:9", (42, None, [42]), ([], "host")),
     "condition": Kind(bool, (True, None, do_nothing)),
     "clock": Kind(None, (42,)),
+    "setup": Kind(None, (42, do_nothing)),
     "description": TEXT,
     "gossiper": Kind(None, (PEER, None)),
 }
