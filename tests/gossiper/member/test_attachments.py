@@ -12,7 +12,7 @@ from functools import partial
 import grpc
 import pytest
 
-from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, Status, UnreachableError
+from gossiper import AsyncGossiper, Gossiper, LifecycleError, NotRunningError, Status, UnreachableError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 
 ENDPOINT = "127.0.0.9:7000"
