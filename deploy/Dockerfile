@@ -5,6 +5,7 @@ RUN --mount=type=bind,target=/source pip install --no-cache-dir "/source[probes]
     && install --directory --owner kvstore /data
 USER 1000
 VOLUME /data
-# The ports for peers, clients and the status page with /metrics. To use nodetool: docker exec NAME nodetool status
+# The ports for peers, clients and the status page with /metrics.
+# If the node listens on 0.0.0.0:7000 and GOSSIPER_SECRET_FILE is set: docker exec NAME nodetool status
 EXPOSE 7000 9042 7300
 CMD ["kvstore", "serve", "--help"]

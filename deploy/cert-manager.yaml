@@ -40,6 +40,7 @@ spec:
     - kvstore.default.svc  # The service, for clients in other namespaces.
     - kvstore.default.svc.cluster.local
     - kvstore  # The service, for seeds and clients in this namespace.
+  ipAddresses: [127.0.0.1]  # For nodetool inside a pod.
   usages: [digital signature, server auth, client auth]
   duration: 2160h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

@@ -10,11 +10,9 @@ patches:
       - op: test
         path: /spec/template/spec/containers/0/env/0/name
         value: GOSSIPER_SECRET_FILE
-      - op: remove
+      - op: replace
         path: /spec/template/spec/containers/0/env/0
-      - op: add
-        path: /spec/template/spec/containers/0/args/-
-        value: --tls=/credentials
+        value: {name: GOSSIPER_TLS, value: /credentials}
       - op: replace
         path: /spec/template/spec/volumes/0
         value:

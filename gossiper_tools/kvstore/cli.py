@@ -184,9 +184,9 @@ def serve(
 
 @kvstore.command(
     epilog="""\b
-Node i uses these ports for peers, clients and nodetool:
-  without --base-port   6999+i, 9041+i, 7198+i (commands default to node 1)
-  with --base-port P    P+i-1, P+99+i, P+199+i
+Node i uses these ports for peers (and nodetool) and for clients:
+  without --base-port   6999+i, 9041+i (commands default to node 1)
+  with --base-port P    P+i-1, P+99+i
   with --base-port 0    any free ports
 
 \b

@@ -166,7 +166,7 @@ def status_to_json(view: StatusView) -> dict[str, Any]:
 
 
 def _fetch_status(options: Options, keyspace: str) -> StatusView:
-    with connect(options) as node:
+    with connect(options, keyspace=keyspace or None) as node:
         view = node.query("GetClusterView")
         info = node.query("GetNodeInfo")
         if (ring := node.describe_ring(keyspace)) is not None:

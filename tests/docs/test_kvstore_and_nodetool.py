@@ -23,8 +23,8 @@ from gossiper_tools.nodetool.main import main as nodetool
 
 pytestmark = pytest.mark.slow
 
-#: The documented ports of the first node for peers, clients and nodetool. Each further node has the next ones.
-FIRST_PORTS = (7000, 9042, 7199)
+#: The documented ports of the first node for peers and clients. Each further node has the next ones.
+FIRST_PORTS = (7000, 9042)
 
 
 @contextmanager
@@ -55,11 +55,11 @@ def run_cluster(
     """Run ``kvstore cluster`` on free ports, and direct the commands of ``page`` to it."""
     with run_in_background(f"{command} --base-port 0 --interval-seconds 0.2", log) as cluster:
         eventually(lambda: "Ctrl-C" in log.read_text(), "the cluster has started", WAIT_SECONDS)
-        for number, ports in enumerate(re.findall(r"(?m)^  node\d .*?:(\d+) .*?:(\d+) .*?(\d+)$", log.read_text())):
+        for number, ports in enumerate(re.findall(r"(?m)^  node\d .*?:(\d+) .*?:(\d+)$", log.read_text())):
             page.substitutions |= {str(first + number): port for first, port in zip(FIRST_PORTS, ports, strict=True)}
         page.default_options = {
             "kvstore": ["--node", page.substitute("127.0.0.1:9042")],
-            "nodetool": ["-p", page.substitute("7199")],
+            "nodetool": ["-p", page.substitute("7000")],
         }
         yield cluster
 
@@ -153,16 +153,11 @@ def test_completion_line_registers_the_command() -> None:
     subprocess.run(["/bin/bash", "-ec", script], capture_output=True, check=True)
 
 
-async def test_application_serves_nodetool(capsys: pytest.CaptureFixture[str]) -> None:
-    with reserve_port() as reserved:
-        port = str(reserved.getsockname()[1])
+async def test_hook_of_the_application_runs_before_a_drain(capsys: pytest.CaptureFixture[str]) -> None:
     namespace: dict[str, Any] = {}
-    exec(find_example("nodetool.md", "GossipAdmin(").replace("7199", port), namespace)
-    async with AsyncGossiper(GossipConfig.local()) as gossiper:
-        server = await namespace["serve_nodetool"](gossiper)
-        try:
-            for command in ("status", "drain"):
-                assert await asyncio.to_thread(nodetool, ["-p", port, command]) == 0
-        finally:
-            await server.stop(None)
-        assert f"UN  {gossiper.endpoint.rpartition(':')[0]}" in capsys.readouterr().out
+    exec(find_example("nodetool.md", "GossipAdmin("), namespace)
+    gossiper = AsyncGossiper(GossipConfig.local())
+    namespace["add_hooks"](gossiper)
+    async with gossiper:
+        assert await asyncio.to_thread(nodetool, ["-p", gossiper.endpoint.rpartition(":")[2], "drain"]) == 0
+    assert "draining" in capsys.readouterr().out

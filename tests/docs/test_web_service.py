@@ -71,12 +71,11 @@ def wait_for_members(documented_port: int, port: int) -> list[str]:
 
 
 def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, open_page: OpenPage) -> None:
-    port, admin_port = programs.port(), str(programs.port())
+    port = programs.port()
     programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
-    seed = wait_for_members(8000, port)[0]
-    programs.start("standalone", *find_command("gossiper", {"7299": admin_port, r"--seed \S+": f"--seed {seed}"}))
+    wait_for_members(8000, port)
     guide = open_page(PAGE)
-    guide.substitutions = {"7299": admin_port}
+    guide.substitutions = {"shop": programs.environment["GOSSIPER_CLUSTER_NAME"]}
     guide.run("nodetool", retry=True)
 
 

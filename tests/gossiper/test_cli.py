@@ -79,7 +79,7 @@ def test_help_has_examples(run: CommandRunner, command: tuple[str, ...]) -> None
         ("rum", "'rum'.*'run'.*'gossiper --help'"),
         ("generation show", "'--data'.*'gossiper generation show --help'"),
         ("run --set role", "'--set'.*KEY=VALUE.*'role'.*'gossiper run --help'"),
-        ("run --admin x", "'--admin'.*'x'.*host:port.*'gossiper run --help'"),
+        ("run --web x", "'--web'.*'x'.*host:port.*'gossiper run --help'"),
         ("run --config /none.toml", "/none.toml: .*No such file"),
     ],
 )
@@ -310,7 +310,7 @@ async def spawn_member(*arguments: str, stdout: int = asyncio.subprocess.PIPE) -
 @pytest.mark.slow
 async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
+        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         started = await first.wait_for_line(event="started")
         second = await stack.enter_async_context(
             spawn_member(*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path), "--set", "role=db")
@@ -319,7 +319,7 @@ async def test_members_discover_each_other_and_appear_in_nodetool_status(tmp_pat
         joined = await first.wait_for_line(event="joined", endpoint=other["endpoint"])
         assert (joined["host_id"], joined["generation"]) == (other["host_id"], other["generation"])
         await first.wait_for_line(event="alive", endpoint=other["endpoint"])
-        nodetool = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", started["admin"].rpartition(":")[2])
+        nodetool = (sys.executable, "-m", "gossiper_tools.nodetool", "-p", started["endpoint"].rpartition(":")[2])
         status = await asyncio.create_subprocess_exec(*nodetool, "status", stdout=asyncio.subprocess.PIPE)
         out, _ = await asyncio.wait_for(status.communicate(), WAIT_SECONDS)
         assert out.count(b"\nUN  127.0.0.1:") == 2
@@ -360,7 +360,7 @@ async def test_killed_process_is_convicted_and_paused_process_recovers() -> None
 @pytest.mark.slow
 async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS, "--admin", "127.0.0.1:0"))
+        first = await stack.enter_async_context(spawn_member(*LOCAL_OPTIONS))
         started = await first.wait_for_line(event="started")
         victim_arguments = (*LOCAL_OPTIONS, "--seed", started["endpoint"], "--data", str(tmp_path))
         killed = await stack.enter_async_context(spawn_member(*victim_arguments))
@@ -368,7 +368,7 @@ async def test_member_removed_while_down_fails_to_restart(tmp_path: Path) -> Non
         await first.wait_for_line(event="alive", endpoint=endpoint)
         killed.process.kill()
         await first.wait_for_line(event="dead", endpoint=endpoint)
-        port = started["admin"].rpartition(":")[2]
+        port = started["endpoint"].rpartition(":")[2]
         await asyncio.create_subprocess_exec(
             sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, "assassinate", "--force", endpoint
         )
@@ -396,7 +396,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["--listen", "--admin"])
+@pytest.mark.parametrize("option", ["--listen", "--web"])
 async def test_port_in_use_is_reported_in_one_line(option: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         busy_address = f"127.0.0.1:{listener.getsockname()[1]}"

@@ -44,7 +44,7 @@ def test_kustomize_builds_the_same_manifests_in_any_namespace() -> None:
 def test_pods_run_as_the_guide_describes(scenario: str) -> None:
     if not all(map(shutil.which, ("unshare", "ip"))) or subprocess.run([*ISOLATE, "true"], check=False).returncode:
         pytest.skip("this machine cannot create network and mount namespaces")
-    with tempfile.TemporaryDirectory() as directory:  # The path of a Unix socket must be short.
+    with tempfile.TemporaryDirectory() as directory:
         subprocess.run(
             [*ISOLATE, sys.executable, kubernetes_pods.__file__, scenario, directory], check=True, timeout=110
         )

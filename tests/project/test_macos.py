@@ -7,7 +7,6 @@ import errno
 import fcntl
 import os
 import resource
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,6 @@ from gossiper import admin
 from gossiper.member.runner import system_clock
 from gossiper_tools.kvstore import KvStoreConfig
 from peerkit import files
-from peerkit.rpc import unix_socket
-
-#: The maximum length of a Unix socket path on macOS, including the terminating NUL.
-PATH_BYTES_MAX = 104
-#: A temporary directory of the usual length on macOS: /var/folders/, two letters, 30 characters and /T.
-TEMP_DIRECTORY = "/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T"
 
 
 def test_clock_falls_back_to_monotonic_without_boottime(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,9 +71,3 @@ def test_lmdb_lock_file_is_allocated_without_fallocate(monkeypatch: pytest.Monke
 def test_memory_usage_is_reported_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(admin, "_STATM", tmp_path / "none")
     assert admin.get_resident_memory_bytes() > 1_000_000
-
-
-def test_socket_paths_fit_the_length_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tempfile, "gettempdir", lambda: TEMP_DIRECTORY)
-    monkeypatch.setattr(os, "getuid", lambda: 2**31)
-    assert len(str(unix_socket.socket_path(65_535))) < PATH_BYTES_MAX

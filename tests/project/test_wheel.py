@@ -277,7 +277,7 @@ def test_cluster_with_a_secret_serves_clients_operators_and_metrics(lowest: Inst
         first, second = cluster["nodes"]
         lowest.run("kvstore", "put", "city", "Paris", "--node", first["clients"], GOSSIPER_SECRET=secret)
         lowest.run("kvstore", "get", "city", "--node", second["clients"], status=5)
-        nodetool = ("nodetool", "-p", second["admin"].rpartition(":")[2], f"--secret-file={tmp_path / 'secret'}")
+        nodetool = ("nodetool", "-p", second["peers"].rpartition(":")[2], f"--secret-file={tmp_path / 'secret'}")
         lowest.run_in_terminal(*nodetool, "repair")
         assert b"UN" in lowest.run_in_terminal(*nodetool, "status", "--watch", interrupt_at=b"UN")
         web = json.loads((tmp_path / "node1" / "ready.json").read_text())["web"]
@@ -292,7 +292,7 @@ def test_node_with_certificates_serves_probes_and_denies_a_client(
         lowest.run("gossiper", "tls", *arguments.split())
     tls, ready_file = lowest.directory / "tls", tmp_path / "ready.json"
     (tls / "127.0.0.1" / "deny.txt").write_text((tls / "other" / "tls.crt").read_text())
-    options = [f"--listen-{name}=127.0.0.1:0" for name in ("peers", "clients", "admin")]
+    options = [f"--listen-{name}=127.0.0.1:0" for name in ("peers", "clients")]
     options += [f"--data-dir={tmp_path}", f"--ready-file={ready_file}", f"--tls={tls / '127.0.0.1'}"]
     command = [str(lowest.directory / "bin" / "kvstore"), "serve", "--replication-factor=1", *options]
     with subprocess.Popen(command, cwd=lowest.directory, env=get_clean_environment()) as process:

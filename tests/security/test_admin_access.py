@@ -1,10 +1,11 @@
-"""Tests that only operators, holders of the secret and the owner of the Unix socket can administer a node."""
+"""Tests that only operators, nodes and holders of the secret can administer a node, and operators nothing else."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from types import ModuleType
 
 import grpc
 import grpc.aio
@@ -12,22 +13,26 @@ import pytest
 from kv_nodes import InProcessNodes
 from tls_peers import SecretWorld, World, add_port, make_settings, ping_as
 
-from antientropy import MemoryRowStore, ShardedNode
+from antientropy import MemoryRowStore, RepairAdmin, ShardedNode
 from antientropy.v1 import admin_pb2 as repair_pb2
+from antientropy.v1 import repair_pb2 as peer_pb2
 from gossiper import AsyncGossiper, GossipConfig
-from gossiper.cli.run import _serve_admin
+from gossiper.admin import GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb2
+from gossiper.v1 import calls_pb2
+from gossiper.v1 import gossip_pb2 as protocol_pb2
 from peerkit.rpc.channels import listen, new_server, stop_server
 
 pytestmark = pytest.mark.slow
 
-#: Every method of every admin service, so that a new one is covered automatically.
-ADMIN_METHODS = [
-    f"/{service.full_name}/{method.name}"
-    for module in (gossip_pb2, repair_pb2)
-    for service in module.DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-]
+
+def list_methods(*modules: ModuleType) -> list[str]:
+    """Return every method of every service, so that a new one is covered automatically."""
+    services = [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
+    return [f"/{service.full_name}/{method.name}" for service in services for method in service.methods]
+
+
+ADMIN_METHODS = list_methods(gossip_pb2, repair_pb2)
 GET_NODE_INFO = "/gossiper.v1.GossipAdminService/GetNodeInfo"
 OPERATOR_URI = "spiffe://shop/operator/alice"
 
@@ -48,13 +53,12 @@ async def call(directory: Path | None, address: str, *methods: str) -> set[str]:
     return {(await ping_as(directory, address, method)).partition(":")[0] for method in methods}
 
 
-async def assert_admits_only_operators(world: World, address: str | None, *methods: str) -> None:
-    assert address is not None
+async def assert_admits_only_administrators(world: World, address: str, *methods: str) -> None:
     for directory in None, world.issue_outsider():
         assert await call(directory, address, GET_NODE_INFO) == {"UNAVAILABLE"}
     if not isinstance(world, SecretWorld):
-        for role in "node", "client":
-            assert await call(world.issue(f"spiffe://shop/{role}/a"), address, *methods) == {"PERMISSION_DENIED"}
+        for uri in "spiffe://shop/client/a", "spiffe://other/operator/a", "spiffe://other/node/a":
+            assert await call(world.issue(uri), address, *methods) == {"PERMISSION_DENIED"}
     assert await call(world.issue(OPERATOR_URI), address, GET_NODE_INFO) == {"OK"}
 
 
@@ -64,33 +68,44 @@ async def test_admin_services_on_an_application_server_require_an_operator(world
         tls = node.gossiper.credentials
         roles = ("node", "client", "operator")
         server = grpc.aio.server() if is_plain_server else new_server(calls_max=100, tls=tls, roles=roles)
-        node.register_admin(server)
+        GossipAdmin(node.gossiper).register(server)
+        RepairAdmin(node.repair_service).register(server)
+        methods = [method for method in ADMIN_METHODS if "RingAdmin" not in method]
         tls_port = add_port(server, tls)
         plaintext_port = await listen(server, "127.0.0.1:0", None)
         local_port = server.add_secure_port("127.0.0.1:0", grpc.local_server_credentials())
         proxy_socket = f"unix:{world.directory}/s"  # A proxy may forward calls from the network to such a socket.
         server.add_insecure_port(proxy_socket)
-        owner_socket = await listen(server, "0", tls)
         await server.start()
         world.stack.push_async_callback(stop_server, server, 0.0)
         for address in plaintext_port, f"127.0.0.1:{local_port}", proxy_socket:
-            assert await call(None, address, *ADMIN_METHODS) == {"UNAUTHENTICATED"}
-        await assert_admits_only_operators(world, tls_port, *ADMIN_METHODS)
-        assert await call(None, owner_socket, GET_NODE_INFO) == {"OK"}
+            assert await call(None, address, *methods) == {"UNAUTHENTICATED"}
+        await assert_admits_only_administrators(world, tls_port, *methods)
 
 
-async def test_admin_port_of_a_node_admits_only_operators(world: World) -> None:
-    async with ShardedNode(make_member(world), MemoryRowStore(), listen_admin="127.0.0.1:0") as node:
-        await assert_admits_only_operators(world, node.admin_address, GET_NODE_INFO, "/grpc.health.v1.Health/Check")
+@pytest.mark.parametrize("is_sharded", [False, True])
+async def test_every_method_on_the_port_of_a_member_admits_exactly_its_roles(world: World, is_sharded: bool) -> None:
+    async def echo(request: bytes, _: object) -> bytes:
+        return request
+
+    name = "gossiper.v1.GossipAdminService2"  # A similar name must not make it an admin service.
+    service = grpc.method_handlers_generic_handler(name, {"Echo": grpc.unary_unary_rpc_method_handler(echo)})
+    member = make_member(world)
+    member.add_service(lambda server: server.add_generic_rpc_handlers([service]))
+    admin_methods = ADMIN_METHODS if is_sharded else list_methods(gossip_pb2)
+    peer_methods = [f"/{name}/Echo", *list_methods(protocol_pb2, calls_pb2, *([peer_pb2] if is_sharded else []))]
+    rejections = {"PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED", "UNAVAILABLE"}
+    async with ShardedNode(member, MemoryRowStore(), replication_factor=1) if is_sharded else member:
+        address, operator, node = member.endpoint, world.issue(OPERATOR_URI), world.issue()
+        await assert_admits_only_administrators(world, address, *admin_methods, *peer_methods)
+        if not isinstance(world, SecretWorld):
+            assert await call(operator, address, *peer_methods) == {"PERMISSION_DENIED"}
+        assert not await call(node, address, *peer_methods, *admin_methods) & rejections
+        assert not await call(operator, address, *admin_methods) & rejections
+        assert await call(operator, address, f"{GET_NODE_INFO}2") == {"UNIMPLEMENTED"}
 
 
-async def test_admin_port_of_gossiper_run_admits_only_operators(world: World) -> None:
-    async with make_member(world) as member, _serve_admin(member, "127.0.0.1:0") as address:
-        await assert_admits_only_operators(world, address, GET_NODE_INFO, "/grpc.health.v1.Health/Check")
-
-
-async def test_peer_and_client_ports_have_no_admin_services(world: World, tmp_path: Path) -> None:
+async def test_client_port_has_no_admin_services(world: World, tmp_path: Path) -> None:
     async with InProcessNodes(tmp_path) as nodes:
         node = await nodes.start("a", cluster_name="shop", **make_settings(world.issue()))
-        for address in node.addresses.peers, node.addresses.clients:
-            assert await call(world.issue(OPERATOR_URI), address, *ADMIN_METHODS) == {"UNIMPLEMENTED"}
+        assert await call(world.issue(OPERATOR_URI), node.addresses.clients, *ADMIN_METHODS) == {"UNIMPLEMENTED"}

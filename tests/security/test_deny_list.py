@@ -378,7 +378,7 @@ async def test_every_port_rejects_a_denied_holder_on_an_open_connection_and_afte
         ("node", "peers", METHODS["Write"].path),
         ("client", "clients", "/kvstore.v1.KeyValueService/DescribeNode"),
         ("operator", "clients", HEALTH_CHECK),
-        ("operator", "admin", "/gossiper.v1.GossipAdminService/GetNodeInfo"),
+        ("operator", "peers", "/gossiper.v1.GossipAdminService/GetNodeInfo"),
     ]
     async with InProcessNodes(tmp_path) as nodes:
 
@@ -402,7 +402,7 @@ async def test_every_port_rejects_a_denied_holder_on_an_open_connection_and_afte
         async with AsyncKeyValueClient(nodes.get_address("a", "clients"), tls=denied["client"]) as client:
             with pytest.raises(KvStoreError, match="client/eve"):
                 await client.put(b"city", b"Paris")
-        port = nodes.get_address("a", "admin").rpartition(":")[2]
+        port = nodes.get_address("a", "peers").rpartition(":")[2]
         assert "operator/eve" in (await run_nodetool(capsys, f"--tls={denied['operator']}", "status", port=port)).err
 
 

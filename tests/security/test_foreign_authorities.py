@@ -29,6 +29,7 @@ import antientropy
 import peerkit.tls.certificates
 from gossiper import AsyncGossiper, ConfigError, GossipConfig
 from gossiper.cli.main import main as gossiper_main
+from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from gossiper.web import WebPage
 from gossiper_tools.kvstore import AsyncKeyValueClient
 from gossiper_tools.kvstore.cli import main as kvstore_main
@@ -308,7 +309,7 @@ async def test_store_runs_with_the_ids_of_service_accounts(
     node, web, admin, other = (mount_account(tmp_path, name) for name in ("kvstore", "web", "admin", "other"))
     async with InProcessNodes(tmp_path) as nodes:
         await nodes.start_cluster("a", "b", cluster_name="shop", tls=node, tls_roles=ROLES)
-        clients, port = nodes.get_address("a", "clients"), nodes.get_address("a", "admin").rpartition(":")[2]
+        clients, port = nodes.get_address("a", "clients"), nodes.get_address("a").rpartition(":")[2]
         async with AsyncKeyValueClient(clients, tls=web, tls_roles=ROLES) as client:
             await client.put(b"city", b"Paris")
 
@@ -341,7 +342,7 @@ def request_page(member: AsyncGossiper, path: str) -> tuple[str, str]:
 
 @pytest.mark.parametrize("expiring", ["certificate", "intermediate", "root"])
 async def test_member_is_not_ready_from_expiry_until_renewal(
-    tmp_path: Path, clock: SimpleNamespace, capsys: pytest.CaptureFixture[str], expiring: str
+    tmp_path: Path, clock: SimpleNamespace, expiring: str
 ) -> None:
     hours = {"certificate": (-1, 24), "intermediate": (-1, 24), "root": (-1, 24), expiring: (-1, 1)}
     root = issue_ca("root", hours=hours["root"])
@@ -352,19 +353,20 @@ async def test_member_is_not_ready_from_expiry_until_renewal(
     new_root = issue_ca("root", key=root.key)
     operator = mount_secret(tmp_path / "operator", [issue(new_root, OPERATOR_URI)], new_root)
     async with InProcessNodes(tmp_path) as nodes:
-        # Over TCP, nodetool would reject the expired node. A bare port selects the Unix socket.
-        port = nodes.get_address("a", "admin").rpartition(":")[2]
-        member = (await nodes.start("a", cluster_name="shop", tls=directory, listen_admin=port)).gossiper
+        member = (await nodes.start("a", cluster_name="shop", tls=directory)).gossiper
 
         async def get_reports() -> tuple[list[bool], list[str]]:
             """Return the readiness and the reason according to each interface."""
             async with open_raw_channel(nodes.get_address("a", "clients"), CertificateTls(operator)) as link:
                 stub: Any = health_pb2_grpc.HealthStub(link)
                 health = await stub.Check(health_pb2.HealthCheckRequest(), timeout=20)
-            info = (await run_nodetool(capsys, "info", "--output=json", port=port)).json
+            # nodetool would reject the expired node, so this channel does not check it.
+            async with open_raw_channel(member.endpoint, CertificateTls(operator)) as link:
+                stub = admin_pb2_grpc.GossipAdminServiceStub(link)
+                info = await stub.GetNodeInfo(admin_pb2.GetNodeInfoRequest(), timeout=20)
             status, body = await asyncio.to_thread(request_page, member, "/readyz")
-            verdicts = [health.status == health_pb2.HealthCheckResponse.SERVING, info["serving"], status == "200"]
-            return verdicts, [member.not_ready_reason(), info["health_reason"], body]
+            verdicts = [health.status == health_pb2.HealthCheckResponse.SERVING, info.serving, status == "200"]
+            return verdicts, [member.not_ready_reason(), info.health_reason, body]
 
         await wait_until(lambda: not member.not_ready_reason())
         clock.hours = 2

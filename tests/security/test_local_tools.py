@@ -99,7 +99,6 @@ def test_one_host_cannot_take_all_scans() -> None:
 def test_local_cluster_listens_only_on_loopback(tmp_path: Path) -> None:
     with closing(LocalNode(tmp_path)) as node, closing(command._listen(ClusterPage([node]), 0)) as listener:
         assert {address.rpartition(":")[0] for address in (node.peers, node.clients, listener.address)} == {"127.0.0.1"}
-        assert node.admin.isdecimal(), "a bare port should select the Unix socket"
 
 
 @pytest.mark.parametrize("length", ["-1", "1000000"])

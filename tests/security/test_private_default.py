@@ -297,12 +297,11 @@ def test_kvstore_listeners_beyond_loopback_need_a_choice(choice: str, node_facto
         {"listen_peers": "0.0.0.0:7001", "advertise": "127.0.0.1:7001"},
         {"advertise": "192.0.2.1:7001"},
         {"listen_clients": "0.0.0.0:7002"},
-        {"listen_admin": "0.0.0.0:7003"},
     ]
     if choice != "none":
         listeners = [{name: value for settings in listeners for name, value in settings.items()}]
     for settings in listeners:
-        node = node_factory(start=False, **{"listen_admin": "127.0.0.1:7003", **settings})
+        node = node_factory(start=False, **settings)
         node.prefix = require_isolation()
         if choice != "none":
             node.start()
@@ -314,8 +313,8 @@ def test_kvstore_listeners_beyond_loopback_need_a_choice(choice: str, node_facto
 
 
 @pytest.mark.slow
-def test_admin_listener_of_gossiper_run_beyond_loopback_needs_a_choice(choice: str) -> None:
-    options = ["--cluster-name", "shop", "--listen", "127.0.0.1:0", "--admin", "0.0.0.0:7199"]
+def test_gossiper_run_beyond_loopback_needs_a_choice(choice: str) -> None:
+    options = ["--cluster-name", "shop", "--listen", "0.0.0.0:7000", "--advertise", "127.0.0.1:7000"]
     command = [*require_isolation(), sys.executable, "-m", "gossiper", "run", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         first_event = read_line(process)

@@ -174,7 +174,6 @@ async def test_kvstore_and_its_tools_use_the_secret_however_it_is_given(
         node_settings["config"] = tmp_path / "node.toml"
         node_settings["config"].write_text(f'secret = "{SECRET}"')
     node = node_factory(start=False, **node_settings)
-    admin_port, node.admin = node.admin, f"127.0.0.1:{node.admin}"
     node.start()
 
     with KeyValueClient(node.clients, secret=SECRET) as client:
@@ -185,7 +184,7 @@ async def test_kvstore_and_its_tools_use_the_secret_however_it_is_given(
         assert await async_client.get(b"city") is not None
     options = ["--secret-file", str(tmp_path / "secret")] if given_secret else []
     assert node.kvstore("get", "city", *options).stdout.strip() == b"Paris"
-    assert node.peers in (await run_nodetool(capsys, "-h", "127.0.0.1", *options, "status", port=admin_port)).out
+    assert node.peers in (await run_nodetool(capsys, "-h", "127.0.0.1", *options, "status", port=node.port)).out
 
 
 @pytest.mark.slow
@@ -193,7 +192,6 @@ async def test_kvstore_rejects_tools_without_its_secret(
     secret_file: Path, node_factory: NodeFactory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = node_factory(start=False, secret_file=secret_file)
-    admin_port, node.admin = node.admin, f"127.0.0.1:{node.admin}"
     node.start()
     other_file = secret_file.with_name("other")
     other_file.write_text(OTHER)
@@ -211,7 +209,7 @@ async def test_kvstore_rejects_tools_without_its_secret(
                 await async_client.get(b"city")
         result = node.kvstore("get", "city", *options)
         assert (result.returncode, result.stderr.count(b"\n"), b"secret" in result.stderr) == (5, 1, True), result
-        (await run_nodetool(capsys, "-h", "127.0.0.1", *options, "status", port=admin_port)).assert_error(5, "secret")
+        (await run_nodetool(capsys, "-h", "127.0.0.1", *options, "status", port=node.port)).assert_error(5, "secret")
 
 
 @pytest.mark.slow
@@ -302,7 +300,7 @@ async def test_all_services_of_a_node_use_the_secret_that_it_read_first(tmp_path
     os.write(writer, SECRET.encode())
     os.close(writer)
     with os.fdopen(reader):
-        listeners = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
+        listeners = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
         settings = {"data_dir": str(tmp_path), "secret_file": f"/dev/fd/{reader}", "replication_factor": 1}
         async with (
             KvStoreNode(load_config(None, settings | listeners)) as node,
@@ -547,7 +545,7 @@ async def test_kvstore_does_not_show_the_secret(
 
     for command in ("status", "info", "gossipinfo", "describecluster", "netstats", "replicas", "failuredetector"):
         for output in ("text", "json"):
-            result = await run_nodetool(capsys, command, "--output", output, port=node.admin)
+            result = await run_nodetool(capsys, command, "--output", output, port=node.port)
             assert result.status == 0, result
             texts.append(result.out + result.err)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,10 @@ def issue_secret(name: str, authorities: dict[str, KeyPair], directory: Path) ->
         issuer,
         *spec.get("uris", ()),
         subject=f"CN={spec['commonName']}" if "commonName" in spec else "",
-        hosts=list(map(x509.DNSName, spec.get("dnsNames", ()))),
+        hosts=[
+            *map(x509.DNSName, spec.get("dnsNames", ())),
+            *(x509.IPAddress(ip_address(host)) for host in spec.get("ipAddresses", ())),
+        ],
         key=ec.generate_private_key(ec.SECP256R1()),
         is_ca=spec.get("isCA", False),
         hours=(0, int(spec["duration"].removesuffix("h"))),

@@ -19,7 +19,7 @@ from commands import CommandResult, run_nodetool
 from gossiper_tools.kvstore import AsyncKeyValueClient, KvStoreConfig, KvStoreError, KvStoreNode
 from gossiper_tools.kvstore.devcluster.children import reserve_port
 
-LISTENERS = ("peers", "clients", "admin")
+LISTENERS = ("peers", "clients")
 
 
 class InProcessNodes:
@@ -92,7 +92,7 @@ class InProcessNodes:
 
     async def nodetool(self, node: KvStoreNode, *arguments: str) -> CommandResult:
         assert self._capsys is not None
-        return await run_nodetool(self._capsys, *arguments, port=node.addresses.admin.rpartition(":")[2])
+        return await run_nodetool(self._capsys, *arguments, port=node.addresses.peers.rpartition(":")[2])
 
 
 def create_client(node: KvStoreNode) -> AsyncKeyValueClient:

@@ -49,7 +49,7 @@ def test_gossip_setting_that_would_be_overridden_is_rejected(key: str, value: ob
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'data_dir = "data"\nlisten_peers = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_admin = "a:99999"\n'
+        'data_dir = "data"\nlisten_peers = "nowhere"\nlisten_clients = "0.0.0.0:9042"\nlisten_web = "a:99999"\n'
         'replication_factor = 0\nrepair_period_seconds = "soon"\nmap_bytes_max = 10\nclustr_name = 8\n'
         'interval_seconds = 0.0001\nrepair_window = "22-6"\nscrub_period_seconds = 1\n[gossip]\nmin_membrs = "x"\n'
     )
@@ -58,7 +58,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
         f"{file}: clustr_name: ",
         f"{file}: repair_period_seconds: ",
         f"{file}: listen_peers: ",
-        f"{file}: listen_admin: ",
+        f"{file}: listen_web: ",
         f"{file}: replication_factor: ",
         "command line: request_timeout_seconds: ",
         f"{file}: map_bytes_max: ",
@@ -76,8 +76,8 @@ def test_listeners_cannot_share_a_port(tmp_path: Path) -> None:
     (error,) = collect_errors(None, {"listen_clients": "127.0.0.1:7000", "data_dir": tmp_path})
     assert error.startswith("command line: listen_clients: ")
     assert "listen_peers" in error
-    ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients", "listen_admin"), "127.0.0.1:0")
-    assert load_config(None, {**ephemeral_ports, "data_dir": tmp_path}).listen_admin == "127.0.0.1:0"
+    ephemeral_ports = dict.fromkeys(("listen_peers", "listen_clients"), "127.0.0.1:0")
+    assert load_config(None, {**ephemeral_ports, "data_dir": tmp_path}).listen_clients == "127.0.0.1:0"
 
 
 def test_repair_settings_are_passed_to_the_service_and_the_scheduler(tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def test_cluster_grows_shrinks_and_loses_nodes_under_load(
     load = Load()
 
     def operate(node: NodeProcess, *arguments: str) -> bool:
-        return nodetool(["-p", node.admin, "--secret-file", str(secret_file), *arguments]) == 0
+        return nodetool(["-p", node.port, "--secret-file", str(secret_file), *arguments]) == 0
 
     def is_settled() -> bool:
         capsys.readouterr()

@@ -36,7 +36,6 @@ def make_config(directory: Path, **options: object) -> KvStoreConfig:
         "data_dir": directory,
         "listen_peers": EPHEMERAL_ADDRESS,
         "listen_clients": EPHEMERAL_ADDRESS,
-        "listen_admin": EPHEMERAL_ADDRESS,
         "replication_factor": 1,
         "interval_seconds": 0.1,
         **options,
@@ -127,8 +126,8 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
             ("peers", "/antientropy.v1.RepairPeerService/Write"),
             ("peers", "/antientropy.v1.RepairPeerService/Compare"),
             ("clients", "/kvstore.v1.KeyValueService/Write"),
-            ("admin", "/gossiper.v1.GossipAdminService/GetClusterView"),
-            ("admin", "/antientropy.v1.RepairAdminService/DescribeReplica"),
+            ("peers", "/gossiper.v1.GossipAdminService/GetClusterView"),
+            ("peers", "/antientropy.v1.RepairAdminService/DescribeReplica"),
         ):
             caplog.clear()
             async with open_member_channel(getattr(node.addresses, listener)) as channel:
@@ -141,7 +140,7 @@ async def test_malformed_requests_are_rejected_counted_and_logged_once(
                 assert metrics.value("kvstore_malformed_total", method=method) == 3
             (line,) = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
             assert method in line
-        assert metrics.value("gossiper_refused_total", reason="malformed") == 6
+        assert metrics.value("gossiper_refused_total", reason="malformed") == 12
 
 
 async def test_load_tracks_the_store_size(tmp_path: Path) -> None:
@@ -161,7 +160,7 @@ async def test_load_tracks_the_store_size(tmp_path: Path) -> None:
                 await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("listener", ["listen_peers", "listen_clients", "listen_admin"])
+@pytest.mark.parametrize("listener", ["listen_peers", "listen_clients"])
 async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as blocker:
         address = f"127.0.0.1:{blocker.getsockname()[1]}"
@@ -170,10 +169,3 @@ async def test_failed_start_releases_all_resources(tmp_path: Path, listener: str
     # The directory and the ports can be reused immediately.
     async with KvStoreNode(make_config(tmp_path)) as node:
         assert node.addresses.peers
-
-
-async def test_unprotected_admin_listener_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    # This address is reserved for documentation, so it is never bound.
-    with caplog.at_level(logging.WARNING), pytest.raises(StartError, match="listen_admin"):
-        await KvStoreNode(make_config(tmp_path, listen_admin="192.0.2.1:7199", plaintext=True)).start()
-    assert "plaintext" in caplog.text

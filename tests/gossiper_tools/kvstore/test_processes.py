@@ -63,7 +63,7 @@ def nodetool(capsys: pytest.CaptureFixture[str]) -> Nodetool:
 
     def run(node: NodeProcess, *arguments: str) -> dict[str, Any]:
         capsys.readouterr()
-        assert main(["-p", node.admin, *arguments, "--output", "json"]) == 0
+        assert main(["-p", node.port, *arguments, "--output", "json"]) == 0
         content: dict[str, Any] = json.loads(capsys.readouterr().out)
         return content
 

@@ -45,7 +45,7 @@ async def test_each_certificate_grants_only_the_access_of_its_role(
             async with AsyncKeyValueClient(a.addresses.clients, **credentials) as client:
                 with pytest.raises(KvStoreError, match=keyword):
                     await client.get(b"city")
-        port = a.addresses.admin.rpartition(":")[2]
+        port = a.addresses.peers.rpartition(":")[2]
         for name, status in ("alice", 0), ("web", 1):
             result = await run_nodetool(capsys, "-h", "127.0.0.1", "--tls", str(tls / name), "repair", port=port)
             assert result.status == status, result

@@ -818,7 +818,7 @@ async def test_refused_connection_exits_with_5(run: Run) -> None:
 
 async def test_unresolvable_host_exits_with_5(run: Run) -> None:
     result = await run("-h", "no-such-host.invalid", "status")
-    result.assert_error(5, "no-such-host.invalid:7199", "resolved")
+    result.assert_error(5, "no-such-host.invalid:7000", "resolved")
 
 
 async def test_ipv6_address_is_accepted_and_shown_in_brackets(run: Run) -> None:
@@ -899,7 +899,7 @@ async def test_repair_commands_fail_on_a_node_without_a_repair_service(run: Run)
             assert "-p" not in result.err
 
 
-async def test_wrong_listener_suggests_the_admin_port(run: Run) -> None:
+async def test_wrong_listener_suggests_the_gossip_port(run: Run) -> None:
     async with serve_admin(None) as port:
         for command in (["status"], ["repair"], ["repair_admin", "list"]):
             result = await run(*command, port=port)

@@ -24,8 +24,15 @@ def test_operator_lists_reads_and_writes_entries(tmp_path: Path, eventually: Cal
         flags.update({f"key {number}": number for number in range(700)})
         programs = Programs(tmp_path, exit_stack)
         programs.environment, port = {}, str(programs.port())
-        options = ("--cluster-name", worker.config.cluster_name, "--listen", "127.0.0.1:0", "--seed", worker.endpoint)
-        programs.start("agent", "-m", "gossiper", "run", *options, "--admin", port)
+        options = (
+            "--cluster-name",
+            worker.config.cluster_name,
+            "--listen",
+            f"127.0.0.1:{port}",
+            "--seed",
+            worker.endpoint,
+        )
+        programs.start("agent", "-m", "gossiper", "run", *options)
 
         def nodetool(*arguments: str) -> tuple[int, str]:
             command = [sys.executable, "-m", "gossiper_tools.nodetool", "-p", port, *arguments]

@@ -56,7 +56,6 @@ class Cluster:
             MemoryRowStore(),
             replication_factor=replication_factor,
             schedule=SchedulerSettings(enabled=False),
-            listen_admin="127.0.0.1:0",
             listen_web="127.0.0.1:0",
             application=self.hooks,
         )
@@ -102,7 +101,7 @@ class Cluster:
 
 
 def get_port(node: ShardedNode) -> str:
-    return str(node.admin_address).rpartition(":")[2]
+    return node.gossiper.endpoint.rpartition(":")[2]
 
 
 def read_gauge(node: ShardedNode, name: str) -> float | None:
@@ -190,7 +189,7 @@ async def test_cleanup_returns_only_after_the_rows_are_dropped(cluster: Cluster)
 @pytest.mark.slow
 async def test_decommission_hands_off_first_and_reports_success_although_the_node_stops(cluster: Cluster) -> None:
     node, other = await cluster.start(2, 1)
-    async with open_member_channel(str(node.admin_address)) as channel:
+    async with open_member_channel(node.gossiper.endpoint) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="decommission"):
             await admin_pb2_grpc.GossipAdminServiceStub(channel).Leave(
                 admin_pb2.LeaveRequest(timeout_seconds=1), timeout=TIMEOUT_SECONDS

@@ -73,10 +73,9 @@ def find_method(tls: Tls, name: str = "Wait") -> Any:
     [
         make_context(OPERATOR),
         make_context(issue(INTERMEDIATE), INTERMEDIATE),
-        make_context(peer="unix:", security=b"local"),
     ],
 )
-def test_operator_and_owner_of_the_socket_are_admitted(context: Any) -> None:
+def test_operator_is_admitted(context: Any) -> None:
     assert run(find_method(make_tls()).unary_unary(5, context)) is context
 
 

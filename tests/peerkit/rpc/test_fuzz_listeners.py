@@ -178,7 +178,9 @@ class DirectCaller:
         try:
             async with asyncio.timeout(2):
                 request = (method_handler.request_deserializer or bytes)(data)
-                if method.server_streaming:
+                if method_handler.response_serializer is None:  # A lazy service writes its responses itself.
+                    await method_handler.unary_stream(request, context)
+                elif method.server_streaming:
                     async with aclosing(method_handler.unary_stream(request, context)) as responses:
                         async for response in responses:
                             method_handler.response_serializer(response)
@@ -198,6 +200,9 @@ class FakeContext:
     """A fake servicer context that records the status code of an abort."""
 
     code = grpc.StatusCode.OK
+
+    async def write(self, _: bytes) -> None:
+        """Discard a response."""
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:9"
@@ -256,7 +261,7 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
     listener: str, route: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     direct_caller = DirectCaller()
-    for module in ("gossiper_tools.kvstore.node", "antientropy.sharded.node"):
+    for module in ("gossiper_tools.kvstore.node", "gossiper.transport.grpc"):
         monkeypatch.setattr(f"{module}.new_server", direct_caller.new_server)
     rng, tally, failures = Random(os.environ.get("FUZZ_SEED", "1")), Counter[str](), []
     methods = [
@@ -266,7 +271,9 @@ async def test_node_survives_fuzzed_requests_without_internal_errors(
         is_plaintext = route == "direct"  # A direct call has no certificate.
         (node,) = await nodes.start_cluster("1", plaintext=is_plaintext)
         valid_values, tls = build_valid_values(node), node.gossiper.credentials
-        async with open_raw_channel(getattr(node.addresses, listener), tls) as channel:
+        async with open_raw_channel(
+            node.addresses.clients if listener == "clients" else node.addresses.peers, tls
+        ) as channel:
 
             async def send() -> None:
                 method = rng.choice(methods)
