@@ -73,9 +73,9 @@ def wait_for_members(documented_port: int, port: int) -> list[str]:
 def test_fastapi_workers_are_members_that_nodetool_lists(programs: Programs, open_page: OpenPage) -> None:
     port = programs.port()
     programs.start("uvicorn", *find_command("uvicorn", {"8000": str(port)}))
-    wait_for_members(8000, port)
+    endpoint = wait_for_members(8000, port)[0]
     guide = open_page(PAGE)
-    guide.substitutions = {"shop": programs.environment["GOSSIPER_CLUSTER_NAME"]}
+    guide.default_options = {"nodetool": ["-p", endpoint.rpartition(":")[2]]}  # These workers use reserved ports.
     guide.run("nodetool", retry=True)
 
 

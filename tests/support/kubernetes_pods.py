@@ -7,6 +7,7 @@ so that each pod has its own loopback address.
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import os
 import re
@@ -17,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from foreign_certificates import KeyPair, issue, make_key_usage, mount_secret
+from relays import Relay
 
 from gossiper_tools.kvstore import KeyValueClient, KvStoreError
 from peerkit.tls.secret import generate_secret
@@ -164,7 +166,16 @@ class Pod:
         )
 
     def run_nodetool(self, *arguments: str) -> str:
-        result = self.run("nodetool", *arguments)
+        """Run a bare ``nodetool``. The pods share one loopback interface here, so a relay stands in for this pod's."""
+        port = self.ports["peers"]
+        assert f"--listen-peers=0.0.0.0:{port}" in self.container["args"]
+
+        async def run_with_relay() -> subprocess.CompletedProcess[str]:
+            async with AsyncExitStack() as stack:
+                await Relay(port, host=self.address).serve(stack, port)
+                return await asyncio.to_thread(self.run, "nodetool", *arguments)
+
+        result = asyncio.run(run_with_relay())
         result.check_returncode()
         return result.stdout
 

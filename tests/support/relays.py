@@ -20,21 +20,22 @@ class Relay:
     While the relay is cut, it drops all data. Connections that lost data are closed when it is healed.
     """
 
-    def __init__(self, *ports: int) -> None:
+    def __init__(self, *ports: int, host: str = "127.0.0.1") -> None:
         self.is_cut = False
         self.ports = ports
+        self._host = host
         self._rng = Random(0)
         self._lossy_sockets: set[socket.socket] = set()
         self._sockets: set[socket.socket] = set()
         self._forgotten_sockets: set[socket.socket] = set()
         self._connections: list[asyncio.Task[None]] = []
 
-    async def serve(self, stack: AsyncExitStack) -> str:
+    async def serve(self, stack: AsyncExitStack, port: int = 0) -> str:
         """Listen until ``stack`` is closed, and return the listening address."""
         # The stack owns every socket from the moment it is accepted. asyncio's servers leak a connection that arrives
         # while they are closing, and the resulting ResourceWarning fails whichever test runs next.
         sockets = stack.enter_context(ExitStack())
-        listener = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener = sockets.enter_context(socket.create_server(("127.0.0.1", port)))
         listener.setblocking(False)
 
         def accept() -> None:
@@ -70,7 +71,7 @@ class Relay:
             for end in (client, upstream):
                 end.setblocking(False)
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await asyncio.get_running_loop().sock_connect(upstream, ("127.0.0.1", self._rng.choice(self.ports)))
+            await asyncio.get_running_loop().sock_connect(upstream, (self._host, self._rng.choice(self.ports)))
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._forward(client, upstream))
                 tasks.create_task(self._forward(upstream, client))
