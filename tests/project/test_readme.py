@@ -102,9 +102,9 @@ def test_killed_node_is_explained_and_repaired(
     guide, terminal = open_page("start.md"), tmp_path / "terminal"
     eventually(lambda: "Ctrl-C" in terminal.read_text(), "the cluster has started", 120)
     assert_output_matches(guide.take("make cluster")[1], terminal.read_text())
-    nodes = re.findall(r"(?m)^ +node\d +(\S+) +(\S+) +(\d+)$", terminal.read_text())
+    nodes = re.findall(r"(?m)^ +node\d +(\S+) +(\S+)$", terminal.read_text())
     guide.substitutions = {"127.0.0.1:7002": nodes[2][0], "127.0.0.1:9044": nodes[2][1]}
-    guide.default_options = {"kvstore": ["--node", nodes[0][1]], "nodetool": ["-p", nodes[0][2]]}
+    guide.default_options = {"kvstore": ["--node", nodes[0][1]], "nodetool": ["-p", nodes[0][0].rpartition(":")[2]]}
     assert cluster.stdin is not None
 
     status_command, all_up = guide.take("nodetool status")

@@ -107,7 +107,7 @@ async def main():
     tls = GossipConfig.local().credentials()
     server = new_server(calls_max=4, tls=tls)  # as for a RepairService or a store node
     endpoint = await listen(server, "127.0.0.1:0", tls)
-    await listen(server, "0", tls)
+    await listen(server, "127.0.0.1:0", tls)
     await server.start()
     page = WebListener(None, "0")
     with Gossiper(GossipConfig.local()) as g:
