@@ -7,6 +7,7 @@ so that each pod has its own loopback address.
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import os
 import re
@@ -17,7 +18,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from foreign_certificates import KeyPair, issue, make_key_usage, mount_secret
+from relays import Relay
 
 from gossiper_tools.kvstore import KeyValueClient, KvStoreError
 from peerkit.tls.secret import generate_secret
@@ -83,7 +86,10 @@ def issue_secret(name: str, authorities: dict[str, KeyPair], directory: Path) ->
         issuer,
         *spec.get("uris", ()),
         subject=f"CN={spec['commonName']}" if "commonName" in spec else "",
-        hosts=list(map(x509.DNSName, spec.get("dnsNames", ()))),
+        hosts=[
+            *map(x509.DNSName, spec.get("dnsNames", ())),
+            *(x509.IPAddress(ip_address(host)) for host in spec.get("ipAddresses", ())),
+        ],
         key=ec.generate_private_key(ec.SECP256R1()),
         is_ca=spec.get("isCA", False),
         hours=(0, int(spec["duration"].removesuffix("h"))),
@@ -160,7 +166,16 @@ class Pod:
         )
 
     def run_nodetool(self, *arguments: str) -> str:
-        result = self.run("nodetool", *arguments)
+        """Run a bare ``nodetool``. The pods share one loopback interface here, so a relay stands in for this pod's."""
+        port = self.ports["peers"]
+        assert f"--listen-peers=0.0.0.0:{port}" in self.container["args"]
+
+        async def run_with_relay() -> subprocess.CompletedProcess[str]:
+            async with AsyncExitStack() as stack:
+                await Relay(port, host=self.address).serve(stack, port)
+                return await asyncio.to_thread(self.run, "nodetool", *arguments)
+
+        result = asyncio.run(run_with_relay())
         result.check_returncode()
         return result.stdout
 
