@@ -16,7 +16,7 @@ import pytest
 from members import end_gossip
 
 from antientropy import AsyncSharedMap, MapChange, MapError, SharedMap, limits
-from antientropy.map.replication import build_gossip_key
+from antientropy.gossip import build_gossip_key
 from gossiper import AsyncGossiper, GossipConfig, Gossiper, LifecycleError, NotRunningError, PublishError, RemoteError
 from gossiper.testing import BlockingCluster, MemoryCluster, run
 from peerkit.maps import SAVED_KEY_PREFIX, SAVED_MAPS_MAX
