@@ -13,7 +13,7 @@ lock = threading.Lock()
 
 def merge(changes: list[tuple[str, int, str | None]]) -> None:
     with lock:
-        rows.update({key: (version, value) for key, version, value in changes if version > rows.get(key, (0,))[0]})
+        rows.update({key: (version, value) for key, version, value in changes if version > rows.get(key, (-1,))[0]})
 
 
 def put(key: str, value: str | None) -> None:

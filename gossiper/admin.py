@@ -34,7 +34,7 @@ from gossiper.member.reports import compute_evidence_ages, job_to_dict
 from gossiper.v1 import admin_pb2, admin_pb2_grpc
 from peerkit.logs import get_logger
 from peerkit.maps import OPEN_KEY_PREFIX, OPERATOR_OPERATIONS, OpenMap, build_handler_name
-from peerkit.rpc.admission import require_operator
+from peerkit.rpc.admission import require_admin
 from peerkit.rpc.channels import fill_message
 from peerkit.tasks import shield_quietly
 from peerkit.values import decode_value, encode_value
@@ -115,7 +115,7 @@ class GossipAdmin(admin_pb2_grpc.GossipAdminServiceServicer):
 
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
-        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, require_operator(server, self._node.credentials))
+        admin_pb2_grpc.add_GossipAdminServiceServicer_to_server(self, require_admin(server, self._node.credentials))
 
     async def await_response(self, context: Any, work: Awaitable[Any]) -> Any:
         """Await ``work`` and return its result. Abort the RPC with the matching status code on an expected error."""

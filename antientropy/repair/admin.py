@@ -29,7 +29,7 @@ from antientropy.repair.models import RepairInfo, RepairOptions, RepairState
 from antientropy.repair.service import RepairService
 from antientropy.v1 import admin_pb2 as pb
 from antientropy.v1 import admin_pb2_grpc
-from peerkit.rpc.admission import require_operator
+from peerkit.rpc.admission import require_admin
 from peerkit.rpc.channels import fill_message
 
 MessageT = TypeVar("MessageT", bound=Message)
@@ -104,9 +104,7 @@ class RepairAdmin(admin_pb2_grpc.RepairAdminServiceServicer):
         Args:
             server: A server that has not been started yet.
         """
-        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(
-            self, require_operator(server, self._service.credentials)
-        )
+        admin_pb2_grpc.add_RepairAdminServiceServicer_to_server(self, require_admin(server, self._service.credentials))
 
     async def DescribeReplica(  # noqa: N802 - the name is defined by the gRPC service
         self, request: pb.DescribeReplicaRequest, context: Context

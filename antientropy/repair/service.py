@@ -7,7 +7,6 @@ the replicas of each range and whether they are alive.
 from __future__ import annotations
 
 import peerkit.import_grpc  # noqa: F401 - must precede every import of gRPC
-from antientropy.core.merkle import Root
 
 # isort: split
 
@@ -28,6 +27,7 @@ import grpc.aio
 
 from antientropy import limits
 from antientropy.config import RepairConfig
+from antientropy.core.merkle import Root
 from antientropy.core.tokens import TOKEN_BITS, TokenRange
 from antientropy.errors import (
     ConfigError,

@@ -110,7 +110,11 @@ class _Keyspaces:
             memory.serve(transport.network, member.endpoint, self._service.peer_service)
         member.metrics.add_source(self._service.metrics.samples, TEXTS)
         async with self._service:
-            yield
+            try:
+                yield
+            finally:
+                for store in self.stores.values():
+                    store.is_stopping = True  # A merge that hangs would block the stop of the service.
 
 
 #: The keyspaces by the ``id`` of their gossiper, which keeps them alive.

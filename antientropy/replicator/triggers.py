@@ -6,9 +6,10 @@ These rules hold:
    repeated with growing delays.
 2. A replica announces its repair through gossip. No other starts one within the minimum distance of an announcement
    or of its own start, so a rollout does not cause a scan per worker.
-3. Every replica may start a repair, because one that was paused does not see its own return. They take turns.
-4. An announcement settles a due repair only if it covers the same replicas. It may come from the other side of a
-   partition.
+3. Every replica may start a repair, because one that was paused does not see its own return. They take turns, and one
+   whose last attempt failed goes last, because its own store may be the cause.
+4. Only the end of a repair with the same replicas settles a due one. The coordinator may crash, or be on the other side
+   of a partition.
 """
 
 from __future__ import annotations
@@ -26,9 +27,7 @@ from gossiper import (
     AsyncGossiper,
     EndpointAlive,
     EventsMissed,
-    LifecycleError,
-    NotRunningError,
-    PublishError,
+    GossipError,
     StateChanged,
 )
 from peerkit.logs import get_logger
@@ -55,6 +54,7 @@ class RepairTriggers:
         self._interval_seconds = interval_seconds
         self._distance_seconds = self._retry_seconds = min(DISTANCE_SECONDS_MIN, interval_seconds)
         self._due_at = self._last_repair_at = self._clock()
+        self._has_failed = False
 
     async def watch(self) -> None:
         """Follow the other replicas."""
@@ -69,7 +69,7 @@ class RepairTriggers:
                         self._due_at = self._clock()
                         continue
                     self._last_repair_at = self._clock()
-                    if new.metadata.get(self._key) == self._build_announcement():
+                    if new.metadata.get(self._key) == self._describe_replicas():
                         self._due_at = self._clock() + self._interval_seconds
 
     async def run(self) -> None:
@@ -79,7 +79,10 @@ class RepairTriggers:
             await asyncio.sleep(turn_seconds)
             if not self._is_due():
                 continue
-            rank = sum(endpoint < self._member.endpoint for endpoint in self._list_live_replicas())
+            replicas = self._list_live_replicas()
+            rank = sum(endpoint < self._member.endpoint for endpoint in replicas)
+            if self._has_failed:
+                rank += len(replicas)
             await asyncio.sleep(2 * rank * turn_seconds)
             if self._is_due():
                 await self._start_repair()
@@ -91,7 +94,7 @@ class RepairTriggers:
         views = GossipMembership(self._member).list_replicas(self._keyspace)
         return {view.endpoint: view.generation for view in views if view.alive}
 
-    def _build_announcement(self) -> str:
+    def _describe_replicas(self) -> str:
         replicas = repr(sorted(self._list_live_replicas().items()))
         return f"{self._keyspace},{token_of(replicas.encode()):016x}"
 
@@ -99,25 +102,31 @@ class RepairTriggers:
         self._due_at = self._clock() + self._interval_seconds
         if len(self._list_live_replicas()) < 2 or not self._member.info().gossip_active:
             return
-        announcer = asyncio.create_task(self._announce(self._build_announcement()))
+        replicas = self._describe_replicas()
+        announcer = asyncio.create_task(self._keep_announcing())
         try:
             result = await self._repair()
-            problem = "" if result.state is RepairState.COMPLETED else result.message
+            state, message = result.state, result.message
         except RepairError as error:
-            problem = str(error)
+            state, message = RepairState.FAILED, str(error)
         finally:
             announcer.cancel()
-        self._last_repair_at = self._clock()
-        if problem:
-            logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, problem)
+        self._last_repair_at, self._has_failed = self._clock(), state is RepairState.FAILED
+        if not self._has_failed:
+            await self._announce(replicas)
+        if state is not RepairState.COMPLETED:
+            logger.warning("the automatic repair of keyspace %s did not complete: %s", self._keyspace, message)
             self._due_at = min(self._due_at, self._clock() + self._retry_seconds)
             self._retry_seconds = min(2 * self._retry_seconds, self._interval_seconds)
         else:
             self._retry_seconds = self._distance_seconds
 
+    async def _keep_announcing(self) -> None:
+        """Publish the key again and again, so that nobody starts a second repair during a long one."""
+        while True:
+            await self._announce(self._keyspace)
+            await asyncio.sleep(self._distance_seconds / 2)
+
     async def _announce(self, value: str) -> None:
-        """Keep publishing ``value``, so that nobody starts a second repair during a long one."""
-        with suppress(NotRunningError, LifecycleError, PublishError):  # That only costs the others another repair.
-            while True:
-                await self._member.publish({self._key: value})
-                await asyncio.sleep(self._distance_seconds / 2)
+        with suppress(GossipError):  # That only costs the others another repair.
+            await self._member.publish({self._key: value})

@@ -27,7 +27,7 @@ from antientropy.v1 import admin_pb2_grpc
 from gossiper import AsyncGossiper, GossipError, LeaveReport, LifecycleError
 from gossiper.admin import Application, GossipAdmin
 from gossiper.v1 import admin_pb2 as gossip_pb
-from peerkit.rpc.admission import require_operator
+from peerkit.rpc.admission import require_admin
 
 #: The interval between the progress updates of a decommission or a cleanup.
 _UPDATE_INTERVAL_SECONDS: Final = 0.25
@@ -77,7 +77,7 @@ class RingAdmin(admin_pb2_grpc.RingAdminServiceServicer):
     def register(self, server: grpc.aio.Server) -> None:
         """Add this service to a gRPC server that has not been started yet."""
         tls = self._node.gossiper.credentials
-        admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, require_operator(server, tls))
+        admin_pb2_grpc.add_RingAdminServiceServicer_to_server(self, require_admin(server, tls))
 
     @asynccontextmanager
     async def _handle(self, context: Context, keyspace: str = "") -> AsyncIterator[None]:

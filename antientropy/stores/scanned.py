@@ -11,28 +11,37 @@ A repair works on a temporary copy of the rows, as Cassandra validates a snapsho
 
 from __future__ import annotations
 
+import math
 import reprlib
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import closing
 from typing import Any, Final, NoReturn
 
+from antientropy import limits
 from antientropy.core.rows import Row
 from antientropy.errors import RowRejectedError, StoreError
 from antientropy.limits import CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, VERSION_MAX
 from antientropy.stores.base import RowHeader, RowStore, list_changes
 from antientropy.stores.spool import Spool, SpoolReader, SpoolRow
 from peerkit.logs import get_logger
+from peerkit.tasks import DaemonPool
 
 logger = get_logger(__name__)
 
 ScanFunction = Callable[[], Iterable[Sequence[Any]]]
 MergeFunction = Callable[[list[tuple[Any, int, Any]]], object]
 
-#: The number of consecutive failures of ``merge`` that show a failed store. Isolating one bad row takes up to 13.
-MERGE_FAILURES_MAX: Final = 16
-#: The number of conflicts that are logged per scan. The result of a repair names only the first few.
-CONFLICTS_LOGGED_MAX: Final = 1_000
+#: How long ``merge`` may fail without a success before the store counts as failed, and not just some of the rows.
+MERGE_FAILING_SECONDS_MAX: Final = 10.0
+#: How long a running ``merge`` delays a stop.
+_STOP_WAIT_SECONDS: Final = 1.0
+#: The number of rejected rows that are logged per scan. The result of a repair names only the first few.
+ROWS_LOGGED_MAX: Final = 1_000
 NOT_SCANNED_MESSAGE: Final = "the rows have not been scanned for this repair; run the repair again"
+#: The threads that run the application's functions. One that hangs must not keep its process from exiting.
+application_threads: Final = DaemonPool("antientropy application")
 
 
 def _encode(field: object) -> bytes:
@@ -59,7 +68,9 @@ def _encode_row(row: Any) -> SpoolRow:
     try:
         key, version, value = row
     except (TypeError, ValueError):
-        raise StoreError(f"scan() must return rows of (key, version, value), got {reprlib.repr(row)}") from None
+        # The other fields may be confidential, and this error reaches logs and terminals.
+        found = f"{len(row)} fields that start with {row[:1]!r:.200}" if isinstance(row, tuple) else type(row).__name__
+        raise StoreError(f"scan() must return rows of (key, version, value), got {found}") from None
     if type(version) is not int or not 0 <= version <= VERSION_MAX:
         problem = f"a version must be an int from 0 to 2**64 - 1, got {reprlib.repr(version)}"
     else:
@@ -90,8 +101,12 @@ class ScannedStore(RowStore):
         self._keyspace, self._scan, self._merge = keyspace, scan, merge
         self._spool: Spool | None = None
         self._metadata: dict[str, bytes] = {}
-        self._merged_versions: dict[bytes, int] = {}
-        self._merge_failure_count = self._conflict_count = 0
+        self._unchecked: dict[bytes, RowHeader] = {}
+        """The merged rows that no scan has shown yet, by key."""
+        self._has_failed_check = False
+        self._failing_since = math.inf
+        self._logged_count = 0
+        self.is_stopping = False
 
     # --- scanning ---
 
@@ -115,24 +130,29 @@ class ScannedStore(RowStore):
             if self._spool is not None:
                 self._spool.close()
             self._spool = spool
-            self._merge_failure_count = self._conflict_count = 0
-            if spool is None:
-                self._merged_versions = {}
+            self._failing_since, self._logged_count = math.inf, 0
+            # Missing rows have been reported, and the new copy no longer claims to have them.
+            if spool is None or self._has_failed_check:
+                self._unchecked, self._has_failed_check = {}, False
 
     def check_rows(self, count_rows: Callable[[int], None]) -> None:
         """Scan again if rows were merged, and raise ``StoreError`` if the application's store lacks one of them."""
-        with self._lock:
-            missing, self._merged_versions = self._merged_versions, {}
-        if not missing:
+        unchecked = self._unchecked
+        if not unchecked:
             return
         with closing(self._iterate_rows(count_rows)) as rows:
-            for key, version, _ in rows:
-                if key in missing and version >= missing[key]:
-                    del missing[key]
-        if missing:
+            for key, version, value in rows:
+                merged = unchecked.get(key)
+                if merged is None:
+                    continue
+                if version > merged.version or Row(key, version, value, not value).digest == merged.digest:
+                    del unchecked[key]
+        # The missing rows stay, because a concurrent repair has compared the same copy.
+        self._has_failed_check = bool(unchecked)
+        if unchecked:
             raise StoreError(
-                f"merge() has not stored {len(missing):,} row(s), such as {_decode(min(missing))!r}; it must "
-                "commit every newer row, and scan() must return it even if its value is None"
+                f"{len(unchecked):,} merged row(s), such as {_decode(min(unchecked))!r}, are missing or have a "
+                "conflicting value; merge() must commit newer rows unchanged, and scan() must return deletions too"
             )
 
     def _iterate_rows(self, count_rows: Callable[[int], None]) -> Generator[SpoolRow, None, None]:
@@ -167,8 +187,7 @@ class ScannedStore(RowStore):
                     newer_rows.append(row)
                     replaced.append(stored)
                 elif row.version == stored.version and row.digest != stored.digest:
-                    if len(incoming_rows) == 1:
-                        self._log_conflict(row)
+                    self._log_rejection(incoming_rows, f"conflict at version {row.version}")
                     raise RowRejectedError(
                         f"conflict: another replica has a different value with the same version {row.version}; "
                         "write the right value with a higher version"
@@ -177,34 +196,37 @@ class ScannedStore(RowStore):
                 return 0
             self._call_merge(newer_rows)
             spool.put(newer_rows)
+            added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
+            self._unchecked.update((header.key, header) for header in added)
             if self._listener is not None:
-                added = [RowHeader(row.token, row.key, row.version, row.digest) for row in newer_rows]
                 self._listener(list_changes(added, list(filter(None, replaced))))
             return len(newer_rows)
 
     def _call_merge(self, rows: list[Row]) -> None:
         changes = [(_decode(row.key), row.version, _decode(row.value)) for row in rows]
-        try:
-            self._merge(changes)
-        except (Exception, SystemExit) as error:
-            self._merge_failure_count += 1
-            if self._merge_failure_count == 1:
-                logger.exception("keyspace %s: merge() failed", self._keyspace)
-            # A database that is down must not be called once for every row.
-            if self._merge_failure_count >= MERGE_FAILURES_MAX:
-                raise StoreError(
-                    f"merge() keeps failing, last at the key {_decode(rows[0].key)!r}: {error!r:.300}"
-                ) from None
-            raise RowRejectedError(f"merge() raised {error!r}") from None
-        self._merge_failure_count = 0
-        self._merged_versions.update((row.key, row.version) for row in rows)
+        call = application_threads.submit(self._merge, changes)
+        deadline = time.monotonic() + limits.NO_PROGRESS_SECONDS_MAX
+        while not wait([call], _STOP_WAIT_SECONDS).done:
+            if self.is_stopping or time.monotonic() > deadline:
+                raise StoreError("merge() has not returned in time")
+        error = call.exception()
+        if error is None:
+            self._failing_since = math.inf
+            return
+        # A database that is down must not be called once for every row.
+        self._failing_since = min(self._failing_since, time.monotonic())
+        if self.is_stopping or time.monotonic() - self._failing_since >= MERGE_FAILING_SECONDS_MAX:
+            logger.error("keyspace %s: merge() keeps failing", self._keyspace, exc_info=error)
+            raise StoreError(f"merge() keeps failing, last at the key {_decode(rows[0].key)!r}: {error!r:.300}")
+        self._log_rejection(rows, f"merge() raised {error!r:.300}", error)
+        raise RowRejectedError(f"merge() raised {error!r}")
 
-    def _log_conflict(self, row: Row) -> None:
-        self._conflict_count += 1
-        if self._conflict_count <= CONFLICTS_LOGGED_MAX:
-            logger.warning(
-                "keyspace %s: conflict at version %d of the key %r", self._keyspace, row.version, _decode(row.key)
-            )
+    def _log_rejection(self, rows: list[Row], reason: str, error: BaseException | None = None) -> None:
+        """Log a row once the repair has isolated it. Only the first gets a traceback."""
+        if len(rows) == 1 and self._logged_count < ROWS_LOGGED_MAX:
+            key, traceback = _decode(rows[0].key), None if self._logged_count else error
+            logger.warning("keyspace %s: cannot repair the key %r: %s", self._keyspace, key, reason, exc_info=traceback)
+            self._logged_count += 1
 
     # --- the rest of a RowStore ---
 

@@ -157,7 +157,7 @@ def require_tls(server: grpc.aio.Server, tls: Tls | None, roles: Sequence[str]) 
     return cast("grpc.aio.Server", _AuthorizingServer(server, Authorizer(tls, roles, checks_issuer=True)))
 
 
-def require_operator(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
+def require_admin(server: grpc.aio.Server, tls: Tls | None) -> grpc.aio.Server:
     """Return a proxy for ``server`` on which to register an admin service, as with :func:`require_tls`.
 
     Callers need the secret or the certificate of an operator or a node.

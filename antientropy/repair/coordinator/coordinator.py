@@ -73,6 +73,8 @@ class RepairCoordinator:
         self._notes: list[str] = []
         """The limitations of a completed repair."""
         self._finished_count = 0
+        self._may_confirm = not context.replica.is_scanned
+        """False until a check has shown that the application's stores have the rows that were merged."""
         self._unconfirmed: dict[ValidatedRange, int] = {}
         """The repaired ranges that have yet to be confirmed, with the number of rows that differed in each."""
         self._participating_peers: set[str] = set()
@@ -176,8 +178,11 @@ class RepairCoordinator:
         if not (context.options.full or context.replica.is_scanned):
             return
         client = ScanClient(context, self.progress, is_check=True)
-        for endpoint, reason in (await client.run(self._participating_peers - self._failed_peers.keys())).items():
+        failures = await client.run(self._participating_peers - self._failed_peers.keys())
+        for endpoint, reason in failures.items():
             self._exclude_peer(endpoint, reason)
+        self._may_confirm = not failures
+        await self._confirm()
 
     def _describe_ring_change(self, selection: SelectedRange) -> str:
         # Without purges, a replica that joins or stops during a repair does not make the others' work invalid.
@@ -322,6 +327,8 @@ class RepairCoordinator:
             self._unconfirmed[result] = differences
 
     async def _confirm(self) -> None:
+        if not self._may_confirm:
+            return
         context = self.context
         differences, self._unconfirmed = self._unconfirmed, {}
         results = []

@@ -25,15 +25,13 @@ from antientropy.repair.participant.sessions import SessionRegistry
 from antientropy.repair.rpc.transport import CallError
 from antientropy.replica.indexed import in_thread
 from antientropy.replica.scanned import ScannedReplica
+from antientropy.stores.scanned import application_threads
 from antientropy.v1 import repair_pb2 as pb
-from peerkit.tasks import DaemonPool
 
 #: How long a request, or a stop, waits for the end of a scan.
 _WAIT_SECONDS: Final = 1.0
 _LEASE_POLL_SECONDS: Final = 0.05
 _ALL_PARTITIONS: Final = range(BUCKETS)
-#: An application's function that hangs must not keep its process from exiting.
-_threads: Final = DaemonPool("antientropy scan")
 
 
 @dataclass(slots=True)
@@ -44,9 +42,12 @@ class _Scan:
     rows_read: int = 0
     is_abandoned: bool = False
 
-    def count_rows(self, count: int) -> None:
+    def check_needed(self) -> None:
         if self.is_abandoned:
             raise StoreError("the scan was abandoned")
+
+    def count_rows(self, count: int) -> None:
+        self.check_needed()
         self.rows_read += count
 
 
@@ -81,7 +82,9 @@ class Scanner:
             if scan.is_abandoned and scan.task.done():
                 del self._scans[key]
         for keyspace, replica in self._registry.replicas.items():
-            is_needed = keyspace in dict(self._scans.keys()) or self._registry.is_leased(keyspace, TokenRange.full())
+            is_needed = any(name == keyspace for name, _ in self._scans) or self._registry.is_leased(
+                keyspace, TokenRange.full()
+            )
             if isinstance(replica, ScannedReplica) and replica.is_ready and not is_needed:
                 await self._run_with_lease(keyspace, _Scan(), replica.release)
 
@@ -102,7 +105,7 @@ class Scanner:
                 read = replica.check_rows if is_check else replica.scan
                 await self._run_with_lease(keyspace, scan, partial(read, scan.count_rows))
             elif is_check:
-                await in_thread(_threads, replica.check_rows, scan.count_rows)
+                await in_thread(application_threads, replica.check_rows, scan.count_rows)
             else:
                 return "this keyspace is a RowStore here, which cannot be repaired with a Replicator"
         except StoreError as error:
@@ -116,11 +119,11 @@ class Scanner:
         try:
             while leases.find_session(keyspace, _ALL_PARTITIONS, clock()) is not None:
                 await _pause(scan)
-            await in_thread(_threads, function)
+            await in_thread(application_threads, function)
         finally:
             leases.release_partitions(keyspace, _ALL_PARTITIONS)
 
 
 async def _pause(scan: _Scan) -> None:
     await asyncio.sleep(_LEASE_POLL_SECONDS)
-    scan.count_rows(0)  # This ends a scan that was abandoned while it waited.
+    scan.check_needed()

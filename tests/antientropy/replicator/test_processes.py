@@ -6,12 +6,13 @@ import asyncio
 import json
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -134,14 +135,19 @@ def test_no_write_is_lost_under_writers_and_a_kill(host: Host, tmp_path: Path, k
         node.stop()
 
 
+@pytest.mark.parametrize("ending", ["return", "stop", "timeout"])
 @pytest.mark.parametrize("slow_function", ["scan", "merge"])
-async def test_slow_function_delays_neither_gossip_nor_the_event_loop(slow_function: str) -> None:
+async def test_slow_function_blocks_neither_gossip_nor_a_stop(
+    slow_function: str, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if ending == "timeout":
+        monkeypatch.setattr("antientropy.limits.NO_PROGRESS_SECONDS_MAX", 1.0)
     has_entered, may_return, store = threading.Event(), threading.Event(), own_stores.DictStore("")
     functions: dict[str, Any] = {"scan": store.scan, "merge": store.merge}
 
     def block(*arguments: Any) -> Any:
         has_entered.set()
-        assert may_return.wait(WAIT_SECONDS)
+        assert may_return.wait(WAIT_SECONDS + 10)
         return getattr(store, slow_function)(*arguments)
 
     functions[slow_function] = block
@@ -156,9 +162,12 @@ async def test_slow_function_delays_neither_gossip_nor_the_event_loop(slow_funct
             await asyncio.to_thread(has_entered.wait, WAIT_SECONDS)
             await b.publish({"color": "red"})
             assert (await anext(a.watch("color"))).value == "red"
+            if ending == "return":
+                may_return.set()
+            elif ending == "stop":
+                await b.stop()
+            assert (await repair).state is (RepairState.COMPLETED if ending == "return" else RepairState.FAILED)
             may_return.set()
-            assert (await repair).state is RepairState.COMPLETED
-    assert store.scan() == [("k", 1, "v")]
 
 
 def test_toy_store_works_as_the_guide_shows(host: Host) -> None:
@@ -195,6 +204,11 @@ def test_nodetool_operates_existing_sqlite_tables(host: Host, tmp_path: Path) ->
     assert "100.0%" in host.nodetool("status --wait-alive 2")
     assert "city" in re.findall(r"\w+", host.nodetool("repair --preview"))
     assert b.scan() == [("city", 1, "Rome")]
+    with closing(sqlite3.connect(paths[1])) as db:
+        db.execute("CREATE TRIGGER discard BEFORE INSERT ON kv BEGIN SELECT RAISE(IGNORE); END")
+        assert "merge()" in host.nodetool("repair", succeeds=False)
+        assert json.loads(host.nodetool("info --output json"))["repaired_at"] is None
+        db.execute("DROP TRIGGER discard")
     host.nodetool("repair --full")
     assert a.scan() == b.scan()
     # Nothing is known about the rows between repairs, so no command may show them as none or as equal.

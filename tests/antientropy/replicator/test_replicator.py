@@ -256,7 +256,9 @@ def test_row_that_merge_rejects_is_named_and_the_others_are_repaired(side: int) 
 
 
 @SIDES
-def test_merge_that_always_fails_is_not_called_for_every_row(side: int) -> None:
+def test_merge_that_always_fails_is_not_called_for_every_row(side: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("antientropy.stores.scanned.MERGE_FAILING_SECONDS_MAX", 0)
+
     @in_cluster
     async def _(cluster: MemoryCluster) -> None:
         stores, calls = await start(cluster, {}, {}), []
@@ -280,6 +282,34 @@ def test_merge_that_stores_nothing_is_noticed(side: int) -> None:
         for _ in range(2):
             message = (await stores[0].repair(RepairState.PARTIAL)).message
             assert all(word in message for word in (stores[side].member.endpoint, "'k'", "commit")), message
+
+
+def test_many_rejected_rows_do_not_block_the_others() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, number_rows(20) | dict.fromkeys(range(200), (1, None)), {})
+        b.merge = lambda rows: b.store_rows([(key, version, value.strip()) for key, version, value in rows])
+        await a.repair(RepairState.PARTIAL)
+        assert b.rows == number_rows(20)
+
+
+def test_merge_that_stores_another_value_is_noticed() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b = await start(cluster, {"k": (2, "long")}, {})
+        b.merge = lambda _rows: b.store_rows([("k", 2, "lo")])
+        assert "'k'" in (await a.repair(RepairState.PARTIAL)).message
+
+
+def test_no_concurrent_repair_completes_over_a_merge_that_stores_nothing() -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        stores = await start(cluster, number_rows(1), number_rows(1), {})
+        stores[2].merge = len
+        await asyncio.gather(*(store.repair(RepairState.PARTIAL) for store in stores))
+        for store in stores:
+            store.rows = {}
+        await stores[0].repair()
 
 
 def test_full_temporary_directory_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -329,6 +359,18 @@ def test_stopped_replica_is_named_and_a_failed_one_makes_the_repair_partial() ->
         assert b.rows == a.rows
         a.member.remove(host_id)
         await a.repair()
+
+
+def test_forgotten_replica_no_longer_counts() -> None:
+    async def scenario() -> None:
+        async with MemoryCluster(forget_seconds=100) as cluster:
+            a, _, c = await start(cluster, {}, {}, {})
+            await cluster.kill(c.member)
+            await a.repair(RepairState.PARTIAL)
+            await cluster.wait_until(lambda: a.member.member(c.member.endpoint) is None, timeout_seconds=200)
+            await a.repair()
+
+    run(scenario())
 
 
 def test_views_that_differ_or_change_do_not_fail_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -405,6 +447,18 @@ def test_failed_automatic_repair_is_logged_and_repeated(caplog: pytest.LogCaptur
         await cluster.wait_until(lambda: "automatic" in caplog.text)
         b.scan = b.list_rows
         await cluster.wait_until(lambda: a.rows == b.rows)
+
+
+@pytest.mark.parametrize("fault", ["scan fails", "crash"])
+def test_another_replica_takes_over_from_a_faulty_coordinator(fault: str) -> None:
+    @in_cluster
+    async def _(cluster: MemoryCluster) -> None:
+        a, b, c = await start(cluster, {}, number_rows(1), {}, interval_seconds=3600)
+        a.scan = break_off
+        if fault == "crash":
+            await cluster.wait_until(lambda: bool(a.scanned_at))
+            await cluster.kill(a.member)
+        await cluster.wait_until(lambda: b.rows == c.rows, timeout_seconds=80)
 
 
 def test_nothing_is_scanned_without_an_interval() -> None:

@@ -1,4 +1,4 @@
-"""Tests which callers `require_operator` admits and when it ends their calls, in virtual time and without sockets."""
+"""Tests which callers `require_admin` admits and when it ends their calls, in virtual time and without sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from foreign_certificates import KeyPair, issue, issue_ca
 from grpc import StatusCode
 
 from gossiper.testing import run
-from peerkit.rpc.admission import Authorizer, require_operator
+from peerkit.rpc.admission import Authorizer, require_admin
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.secret import KeyMaterial
 
@@ -63,7 +63,7 @@ def find_method(tls: Tls, name: str = "Wait") -> Any:
         "Stream": grpc.unary_stream_rpc_method_handler(stream, str, bytes),
     }
     server = Mock()
-    require_operator(server, tls).add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Admin", methods)])
+    require_admin(server, tls).add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Admin", methods)])
     ((service,),) = server.add_generic_rpc_handlers.call_args.args
     return service.service(SimpleNamespace(method=f"/Admin/{name}"))
 
