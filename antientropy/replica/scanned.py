@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 
 from antientropy.errors import StoreError
 from antientropy.replica.indexed import Replica
@@ -24,6 +25,10 @@ class ScannedReplica(Replica):
         """Raise ``StoreError`` unless there is an index."""
         if not self.is_ready:
             raise StoreError(NOT_SCANNED_MESSAGE)
+
+    def open_in_background(self) -> Future[None]:
+        """Fail immediately, because only a scan can build the missing index."""
+        raise StoreError(NOT_SCANNED_MESSAGE)
 
     def close(self) -> None:
         """Stop the worker thread, and delete the copy of the rows."""

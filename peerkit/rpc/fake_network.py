@@ -551,8 +551,9 @@ class MemoryNetwork:
             lambda _: response_pipe.put_nowait(ConnectionResetError(f"{target}: connection reset"))
         )
         try:
-            async for data in response_pipe.messages():
-                yield data
+            async with aclosing(response_pipe.messages()) as responses:
+                async for data in responses:
+                    yield data
         finally:
             del self._calls[response_pipe.put_nowait]
             for task in tasks:

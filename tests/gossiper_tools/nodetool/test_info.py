@@ -13,7 +13,7 @@ NOW = 1_800_000_000.0
 def make_summary(*repaired_at: float | None) -> ReplicaSummary:
     ranges = [pb.RangeSummary(keyspace="kv", repaired_at=time) for time in repaired_at]
     ranges.append(pb.RangeSummary(keyspace="another", repaired_at=1.0))
-    replica = pb.DescribeReplicaResponse(keyspace="kv", row_count=1_100, tombstone_count=100)
+    replica = pb.DescribeReplicaResponse(keyspace="kv", row_count=1_100, tombstone_count=100, root_digest=bytes(16))
     return ReplicaSummary.from_responses(replica, pb.SummarizeRepairsResponse(now=NOW, ranges=ranges))
 
 

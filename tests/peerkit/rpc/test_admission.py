@@ -56,7 +56,7 @@ class FakeServicer:
 
     # The generated registration function requires every method of the service.
     Read = Write = Copy = Compare
-    Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
+    Scan = Validate = Confirm = ExchangeRoster = Locate = Measure = Recall = Send = Heartbeat = Close = Compare
 
 
 class Harness:
