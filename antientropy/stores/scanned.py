@@ -122,7 +122,7 @@ class ScannedStore(RowStore):
             spool.close()
             raise
         spool.close()
-        raise StoreError(f"scan() returned the key {_decode(duplicate_key)!r:.200} twice")
+        raise StoreError(f"scan() returned the key {_decode(duplicate_key)!r:.200} twice; skip repeated keys")
 
     def replace_copy(self, spool: Spool | None) -> None:
         """Delete the copy, and use ``spool`` instead. The listener is not notified."""
@@ -152,7 +152,7 @@ class ScannedStore(RowStore):
         if unchecked:
             raise StoreError(
                 f"{len(unchecked):,} merged row(s), such as {_decode(min(unchecked))!r}, are missing or have a "
-                "conflicting value; merge() must commit newer rows unchanged, and scan() must return deletions too"
+                "conflicting value; merge() must commit newer rows unchanged, and scan() must return all of them"
             )
 
     def _iterate_rows(self, count_rows: Callable[[int], None]) -> Generator[SpoolRow, None, None]:

@@ -176,9 +176,9 @@ def schedule(options: Options, *, action: str, show_all: bool) -> None:
     """
     with connect(options, keyspace="", must_be_unique=action in {"pause", "resume"}) as node:
         if action == "status":
-            current_schedule = node.call_repair("GetSchedule", service="automatic repair").schedule
+            current_schedule = node.call_repair("GetSchedule", service="showing or pausing a schedule").schedule
         else:
             current_schedule = node.call_repair(
-                "PauseSchedule", service="automatic repair", paused=action == "pause"
+                "PauseSchedule", service="showing or pausing a schedule", paused=action == "pause"
             ).schedule
     options.show(schedule_to_json(current_schedule), format_schedule(current_schedule, show_all=show_all))

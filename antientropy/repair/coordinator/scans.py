@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import Final
 
 from antientropy import limits
 from antientropy.core.tokens import TokenRange
@@ -14,6 +15,9 @@ from antientropy.repair.coordinator.progress import RepairProgress
 from antientropy.repair.coordinator.streaming import run_concurrently
 from antientropy.v1 import repair_pb2 as pb
 from peerkit.logs import escape_unprintable
+
+#: The interval at which a repair names each replica whose scan it is waiting for.
+_REPORT_SECONDS: Final = 5.0
 
 
 class ScanClient:
@@ -39,17 +43,19 @@ class ScanClient:
 
     async def _wait(self, endpoint: str) -> str:
         clock = asyncio.get_running_loop().time
-        rows_read, progressed_at = 0, clock()
+        rows_read, progressed_at, reported_at = 0, clock(), clock()
         try:
             while not (response := await self._poll(endpoint)).is_finished:
                 if response.rows_read != rows_read:
                     rows_read, progressed_at = response.rows_read, clock()
-                    self._progress.report(f"{endpoint} has scanned {rows_read:,} rows")
                 elif clock() - progressed_at > limits.NO_PROGRESS_SECONDS_MAX:
                     return (
                         f"has scanned no row for {limits.NO_PROGRESS_SECONDS_MAX:g} s: its store does not respond, or "
                         "another repair is using it"
                     )
+                if clock() - reported_at >= _REPORT_SECONDS:
+                    reported_at = clock()
+                    self._progress.report(f"Waiting: {endpoint} has scanned {rows_read:,} rows")
         except PeerError as error:
             return error.detail
         if response.error:
