@@ -42,7 +42,8 @@ class MerkleTree(Generic[Key]):
     def __init__(self, pairs: Mapping[Key, str | bytes] | Iterable[tuple[Key, str | bytes]]) -> None:
         keys: dict[bytes, Key] = {}
         digests = []
-        for pair in pairs.items() if isinstance(pairs, Mapping) else pairs:
+        items = pairs.items() if isinstance(pairs, Mapping) else pairs
+        for pair in items:
             key, value = _encode_pair(pair)
             if key in keys:
                 raise ValueError(f"duplicate key {pair[0]!r}: pass each key once")
