@@ -15,8 +15,11 @@ import pytest
 from foreign_certificates import KeyPair, issue, issue_ca
 from grpc import StatusCode
 
+from antientropy.v1 import admin_pb2 as repair_admin_pb2
+from antientropy.v1 import repair_pb2
 from gossiper.testing import run
-from peerkit.rpc.admission import Authorizer, require_admin
+from gossiper.v1 import admin_pb2 as gossip_admin_pb2
+from peerkit.rpc.admission import AdmissionInterceptor, Authorizer, require_admin
 from peerkit.tls.credentials import DENY_CHECK_INTERVAL_SECONDS, Tls
 from peerkit.tls.secret import KeyMaterial
 
@@ -141,3 +144,27 @@ def test_each_call_is_checked_once_per_interval_until_it_finishes() -> None:
         assert tls.is_denied.call_count == 2 * 3
 
     run(scenario())
+
+
+@pytest.mark.parametrize("caller", [OPERATOR, CLIENT], ids=["operator", "client"])
+@pytest.mark.parametrize(
+    "service",
+    [
+        service.full_name
+        for module in (gossip_admin_pb2, repair_admin_pb2, repair_pb2)
+        for service in module.DESCRIPTOR.services_by_name.values()
+    ],
+)
+async def test_server_admits_an_operator_only_to_the_admin_services(caller: KeyPair, service: str) -> None:
+    interceptor = AdmissionInterceptor(1, make_tls(), ["node"], Mock())
+    details: Any = SimpleNamespace(method=f"/{service}/Wait")
+    find = AsyncMock(return_value=grpc.unary_unary_rpc_method_handler(wait, float, bytes))
+    method = await interceptor.intercept_service(find, details)
+    context = make_context(caller)
+    context.read, context.peer_identities = AsyncMock(return_value=b"0"), lambda: [b"caller"]
+    if caller is OPERATOR and service.endswith("AdminService"):
+        assert await method.stream_unary(None, context) is context
+    else:
+        with pytest.raises(grpc.aio.AbortError, match="role"):
+            await method.stream_unary(None, context)
+        context.read.assert_not_called()
