@@ -41,7 +41,7 @@ TARGETS: Final = {
     ),
     "table": ("gossiper/core/state/table.py", "gossiper/core/state/test_table.py"),
     "digests": ("gossiper/core/exchange/digests.py", "gossiper/core/exchange/test_digest_rules.py"),
-    "phi": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py"),
+    "phi": ("gossiper/core/detection/phi.py", "gossiper/core/detection/test_phi.py gossiper/test_detector.py"),
     "monitors": ("gossiper/core/detection/monitors.py", LIVENESS_TESTS),
     "investigator": ("gossiper/core/detection/investigator.py", LIVENESS_TESTS),
     "liveness": ("gossiper/core/state/liveness.py", "gossiper/core/state/test_liveness_rules.py"),
